@@ -4,8 +4,8 @@
 //! responds runs a replica that the state lacks, and the leased replicas of all other nodes must have stopped.
 //! **Invariant:** such a replica is stopped only after an admin has agreed. If services have local data, the same goes for skipping a node.
 //!
-//! The wait for leased replicas is computed from the revisions in the recovered state. It does not cover a silent node's replica that
-//! became leased, or got a longer grace period, only in the lost history.
+//! A node that was not compared may run a replica that became leased only in the lost history. The hold therefore also waits for the
+//! grace period of every service, and for the default one. A longer one is covered only if an admin applies the current manifests.
 //!
 //! # Example
 //!
@@ -16,7 +16,7 @@
 //! |---|---|
 //! | run what the state has, and no service has local data or a lease | ends at once |
 //! | run a replica that was created after the backup | lasts until `gantry cluster resume`, and then until that replica has stopped |
-//! | include one that does not respond | lasts for one lease; if a service has local data, also until `gantry cluster resume` |
+//! | include one that does not respond | lasts for one lease and a grace period; if a service has local data, also until `gantry cluster resume` |
 //! | include one that still has a session with a former server | lasts until that server is stopped, even after `resume` |
 //!
 //! If any service has leased replicas, the hold also lasts until those must have stopped everywhere, and `resume` does not shorten that.
@@ -32,7 +32,7 @@ use gantry_model::fence::replacement_delay;
 use gantry_model::limits::truncate;
 use gantry_model::object::{Node, RecoveryHold, Replica};
 use gantry_model::phase::{Desired, Phase};
-use gantry_model::spec::{LocalKind, VOLUME_SLOT};
+use gantry_model::spec::{ContainerSpec, LocalKind, ServiceSpec, VOLUME_SLOT};
 use gantry_model::{ApiError, DurationMs, NodeId, ObjectRef, plural};
 use gantry_proto::internal::AnnounceRecoveryReply;
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
@@ -215,6 +215,8 @@ struct Findings {
     refused: BTreeSet<String>,
     /// Nodes that the state lacks, and that have since presented a token. They register when the hold ends.
     rejoined: Vec<NodeId>,
+    /// Whether any node of the state did not respond, even one that is not awaited.
+    lacks_replies: bool,
     /// Whether a service has local data or an exclusive replica without a lease, of which a silent node may hold a newer version.
     has_data: bool,
     /// The writes that make the state agree with the nodes that responded.
@@ -232,6 +234,7 @@ impl Findings {
             .filter(|node| has_data || liveness::is_expected(state, node));
         let mut findings = Self {
             silent: awaited.map(|node| node.name.clone()).collect(),
+            lacks_replies: replies.len() < state.nodes().count(),
             has_data,
             ..Self::default()
         };
@@ -396,15 +399,20 @@ impl Findings {
                 "waiting {fencing_time} until exclusive replicas must have stopped on every node"
             ));
         }
-        // Within a lease, every node that is up has tried to connect.
-        if waited >= lease {
-            return None;
+        if self.lacks_replies || !self.refused.is_empty() || !self.rejoined.is_empty() {
+            let fencing_time = presumed_fencing_time(state, lease, is_confirmed);
+            if waited < fencing_time {
+                let nodes = match self.silent.is_empty() {
+                    true => "that were not compared".to_string(),
+                    false => list(&self.silent),
+                };
+                return Some(format!(
+                    "waiting up to {fencing_time} for the nodes {nodes}, which may run newer exclusive replicas"
+                ));
+            }
         }
-        if !self.silent.is_empty() {
-            return Some(format!("waiting up to {lease} for the nodes {}", list(&self.silent)));
-        }
-        // Such a node is only noticed when it connects, and may hold the newest copy of a volume.
-        (self.has_data && !is_confirmed)
+        // Such a node may hold the newest copy of a volume. It is only noticed when it connects, which it tries within a lease.
+        (self.has_data && !is_confirmed && waited < lease)
             .then(|| format!("waiting {lease} for nodes that joined after the recovered state"))
     }
 }
@@ -416,6 +424,22 @@ fn fencing_time(state: &State, lease: DurationMs) -> Option<DurationMs> {
         .filter(|revision| revision.spec.is_leased())
         .map(|revision| lease + replacement_delay(lease, &revision.spec))
         .max()
+}
+
+/// Like [`fencing_time`], for the replicas that became leased in the lost history. Any service may have, until an admin confirms that
+/// the state has the current manifests. One that the state lacks is assumed to have the default grace period.
+fn presumed_fencing_time(state: &State, lease: DurationMs, is_confirmed: bool) -> DurationMs {
+    let unknown = ServiceSpec {
+        template: ContainerSpec::default().into(),
+        ..ServiceSpec::default()
+    };
+    let mut delay = replacement_delay(lease, &unknown);
+    if !is_confirmed {
+        for revision in state.revisions() {
+            delay = delay.max(replacement_delay(lease, &revision.spec));
+        }
+    }
+    lease + delay
 }
 
 /// Returns the write for a replica that the state assigns to a node which does not have it. Assigning it again would start it under its
@@ -457,7 +481,8 @@ fn list(names: &BTreeSet<String>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use gantry_model::object::{IdentityRecord, Role};
+    use gantry_model::object::{ClusterConfig, IdentityRecord, NodeStatus, RevisionRecord, Role};
+    use gantry_model::spec::ContainerSpec;
     use gantry_model::{ReplicaId, ServiceId, Timestamp};
     use gantry_proto::internal::LocalReplica;
     use gantry_state::Object;
@@ -575,7 +600,49 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_node_is_awaited_for_a_lease_and_one_with_a_session_for_ever() {
+    fn a_replica_that_became_exclusive_after_the_backup_has_time_to_stop_on_a_silent_node() {
+        let killed_after = ClusterConfig::default().lease + ContainerSpec::default().stop_grace();
+        // A node that was down may have returned after the backup.
+        for status in [NodeStatus::Ready, NodeStatus::Down] {
+            let mut state = state();
+            let mut node = state.node(NODE).expect("the node exists").clone();
+            node.status = status;
+            state.apply(2, 1, &Transaction::new(Timestamp(2), vec![Op::put(node)]));
+            let silent = Findings::of(&state, &[]);
+            for is_confirmed in [false, true] {
+                assert!(silent.blocker(&state, is_confirmed, killed_after).is_some());
+                assert_eq!(silent.blocker(&state, is_confirmed, LONG), None);
+            }
+        }
+    }
+
+    #[test]
+    fn a_silent_node_is_awaited_for_the_longest_grace_period_unless_an_admin_confirms() {
+        let container = ContainerSpec {
+            stop_grace_period: Some(LONG),
+            ..ContainerSpec::default()
+        };
+        let spec = ServiceSpec {
+            template: container.into(),
+            ..ServiceSpec::default()
+        };
+        let revision = Object::Revision(RevisionRecord {
+            service: ServiceId(5),
+            number: 1,
+            spec: spec.into(),
+            created_at: Timestamp(1),
+            cause: "apply".to_string(),
+        });
+        let mut state = state();
+        state.apply(2, 1, &Transaction::new(Timestamp(2), vec![Op::put(revision)]));
+        let silent = Findings::of(&state, &[]);
+        assert!(silent.blocker(&state, false, LONG).is_some());
+        assert_eq!(silent.blocker(&state, true, LONG), None);
+        assert_eq!(silent.blocker(&state, false, LONG + LONG), None);
+    }
+
+    #[test]
+    fn a_silent_node_is_awaited_for_a_limited_time_and_one_with_a_session_for_ever() {
         let silent = Findings::of(&state(), &[]);
         assert!(silent.blocker(&state(), false, DurationMs::ZERO).is_some());
         assert_eq!(silent.blocker(&state(), false, LONG), None);

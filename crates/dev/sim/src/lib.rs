@@ -14,7 +14,7 @@
 
 mod bugs;
 pub mod data;
-mod kubernetes;
+pub mod kubernetes;
 mod rng;
 mod run;
 mod script;
@@ -22,7 +22,7 @@ mod specs;
 mod world;
 
 pub use bugs::InjectedBug;
-pub use kubernetes::Request;
 pub use run::{RunResult, run, run_all, shrink};
 pub use script::{Fault, Host, Script, ScriptAction, Step};
+pub use specs::initial_objects;
 pub use world::check::Violation;

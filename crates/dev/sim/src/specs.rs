@@ -1,5 +1,6 @@
 //! Generators of service specs, and the behavior of their containers.
 
+use gantry_model::object::{ClusterConfig, ClusterRecord, ImageRecord, RootCertificate, TagRecord};
 use gantry_model::spec::{
     Affinity, Amount, Autoscale, CanaryStep, Concurrency, ConstraintKey, Container, CronSpec, Dependency,
     DependencyCondition, FailureAction, GenericResource, HealthCheck, HealthTest, Hook, JobSpec, Mode, Mount,
@@ -7,7 +8,8 @@ use gantry_model::spec::{
     RestartCondition, RolloutEngine, RolloutStrategy, ScaleTarget, ServiceAffinity, ServiceAffinityRule, ServiceSpec,
     StartOrder, Stateful, Toleration, UpdateConfig, UpdateOrder, VOLUME_SLOT, VolumeRule,
 };
-use gantry_model::{ByteSize, DurationMs, MilliCpu, Name};
+use gantry_model::{ByteSize, DurationMs, MilliCpu, Name, NodeId, Timestamp};
+use gantry_state::{Object, Op};
 
 use crate::rng::Rng;
 
@@ -412,4 +414,35 @@ pub fn healed(spec: &ServiceSpec) -> ServiceSpec {
         cron.suspend = true;
     }
     healed
+}
+
+/// Returns the operations that create a cluster which has the image of all generated specs.
+#[must_use]
+pub fn initial_objects(at: Timestamp) -> Vec<Op> {
+    // The image is held by a nonexistent node, so that no node removal deletes it.
+    let image = serde_json::json!({
+        "digest": DIGEST, "config_digest": DIGEST, "size": 1, "platform": "linux/amd64", "nodes": [NodeId(1)],
+    });
+    let image: ImageRecord = serde_json::from_value(image).expect("a valid record");
+    let tag = TagRecord {
+        reference: IMAGE.to_string(),
+        digest: DIGEST.to_string(),
+        updated_at: at,
+    };
+    let cluster = ClusterRecord {
+        name: "sim".to_string(),
+        created_at: at,
+        keys: Default::default(),
+        root: RootCertificate {
+            certificate_pem: String::new(),
+            key_pem: String::new(),
+        },
+        config: ClusterConfig::default(),
+        subnets_allocated: 0,
+        last_backup_at: None,
+        recovery: None,
+        tunnels: Default::default(),
+    };
+    let objects = [Object::from(cluster), Object::from(image), Object::Tag(tag)];
+    objects.into_iter().map(|object| Op::Put(Box::new(object))).collect()
 }

@@ -1,15 +1,20 @@
-//! Properties of any plan, in cluster states produced by random user actions, faults and the reconciler itself.
+//! Properties of any plan, in cluster states produced by random user actions, faults and the reconciler itself. Half of the clusters have
+//! Kubernetes objects, whose additional invariants are in `world::pod_invariants`.
 //!
 //! `PROPTEST_CASES` sets how many plans are checked: 400 by default, 20,000 in `tests/run long`.
+
+use std::collections::BTreeSet;
 
 use gantry_model::object::{Availability, Replica};
 use gantry_model::phase::Desired;
 use gantry_model::spec::Mode;
 use gantry_model::{DurationMs, ReplicaId, ServiceId, Timestamp};
 use gantry_scheduler::Request;
-use gantry_state::{Key, Object, Op, Table};
+use gantry_sim::kubernetes::{self, Workload, api};
+use gantry_state::{Key, Object, Op};
+use serde_json::json;
 
-use crate::simulation::{heal, inject_event, settle};
+use crate::simulation::{chaotic, heal, inject_event, settle};
 use crate::world::World;
 use crate::world::agents::NodeSize;
 use crate::world::users::random_spec;
@@ -20,18 +25,12 @@ const PLANS_PER_CLUSTER: usize = 100;
 /// Changes tried per converged cluster.
 const CHANGES_PER_CLUSTER: usize = 20;
 
+/// Rounds in which a pod stops and its successor becomes ready.
+const REPLACEMENT_ROUNDS: usize = 10;
+
 fn cases() -> usize {
     let configured = std::env::var("PROPTEST_CASES").ok().and_then(|text| text.parse().ok());
     configured.unwrap_or(400)
-}
-
-fn chaotic(seed: u64) -> World {
-    let mut world = World::new(seed);
-    for name in ["alpha", "beta", "gamma"] {
-        world.join(name, &NodeSize::default());
-    }
-    world.chaos = true;
-    world
 }
 
 /// Counts the replicas that the service's plan creates, and those it takes out of service.
@@ -99,8 +98,7 @@ fn plans_are_independent_of_ids_and_write_order() {
 fn permuted(world: &mut World) -> World {
     let mask = world.rng.next() | 1 << 63;
     let other = |id: &mut ReplicaId| id.0 ^= mask;
-    let tables = [Table::Node, Table::Service, Table::Revision, Table::Replica];
-    let stored = tables.into_iter().flat_map(|table| world.state.table(table));
+    let stored = world.state.objects();
     let mut objects: Vec<Object> = stored.map(|stored| Object::clone(&stored.object)).collect();
     for object in &mut objects {
         if let Object::Replica(replica) = object {
@@ -166,9 +164,11 @@ fn actions(world: &mut World, service: ServiceId) -> (Vec<String>, Option<Timest
 fn converged_cluster_changes_minimally() {
     try_clusters(CHANGES_PER_CLUSTER, |seed| {
         let mut world = chaotic(seed ^ 0x5E7);
-        for name in ["web", "db"] {
-            let spec = random_spec(&mut world.rng);
-            world.apply_spec(name, spec);
+        if world.kubernetes_seed.is_none() {
+            for name in ["web", "db"] {
+                let spec = random_spec(&mut world.rng);
+                world.apply_spec(name, spec);
+            }
         }
         for _ in 0..40 {
             inject_event(&mut world);
@@ -181,7 +181,10 @@ fn converged_cluster_changes_minimally() {
                 let plan = world.plan(service);
                 assert!(plan.is_empty() && plan.wake_at.is_none(), "{plan:?}");
             }
-            change_one_thing(&mut world);
+            match world.kubernetes_seed {
+                Some(_) => change_one_object(&mut world),
+                None => change_one_thing(&mut world),
+            }
             (world.state, world.cache) = settled;
             let later = world.rng.below(100_000);
             world.advance(DurationMs(later));
@@ -258,4 +261,49 @@ fn scale_by_one(world: &mut World, service: ServiceId, replicas: u32) {
     let serving = |replica: &&Replica| replica.desired == Desired::Run && replica.is_endpoint();
     let serving = world.state.replicas_of(service).filter(serving).count();
     assert_eq!(serving, replicas as usize, "nothing was written");
+}
+
+/// Scaling starts or stops one pod. A node's labels concern only the DaemonSet, and a cordon concerns no running pod.
+fn change_one_object(world: &mut World) {
+    let before = ready_pods(world);
+    let nodes = world.node_ids();
+    let node = world.rng.pick(&nodes).expect("removed nodes are replaced");
+    let has_daemons = api::get(&world.state, &Workload::DaemonSet.object()).is_some();
+    let expected = match world.rng.below(4) {
+        0 => scale_object(world, Workload::Deployment),
+        1 => scale_object(world, Workload::StatefulSet),
+        2 => {
+            world.edit_node(node, |node| node.labels.clear());
+            (0, usize::from(has_daemons))
+        }
+        _ => {
+            world.edit_node(node, |node| node.availability = Availability::Pause);
+            (0, 0)
+        }
+    };
+    world.rounds(REPLACEMENT_ROUNDS);
+    let after = ready_pods(world);
+    let started = after.difference(&before).count();
+    let stopped = before.difference(&after).count();
+    assert_eq!((started, stopped), expected, "{:#?}", world.describe());
+}
+
+/// Scales a workload by one pod, if it exists. Returns how many pods must start, and how many must stop.
+fn scale_object(world: &mut World, workload: Workload) -> (usize, usize) {
+    let Some(object) = api::get(&world.state, &workload.object()) else {
+        return (0, 0);
+    };
+    let current = object["spec"]["replicas"].as_u64().expect("it has a default");
+    let (replicas, expected) = match current == 0 || world.rng.one_in(2) {
+        true => (current + 1, (1, 0)),
+        false => (current - 1, (0, 1)),
+    };
+    let patch = kubernetes::Request::Patch(workload.object(), json!({"spec": {"replicas": replicas}}));
+    assert!(world.request(&patch), "refused: {patch:?}");
+    expected
+}
+
+fn ready_pods(world: &World) -> BTreeSet<ReplicaId> {
+    let ready = world.state.replicas().filter(|replica| replica.is_ready());
+    ready.map(|replica| replica.id).collect()
 }

@@ -1,4 +1,4 @@
-//! Injects faults, heals the cluster, and checks that every service converges.
+//! Injects faults, heals the cluster, and checks that every service converges. Odd seeds use Kubernetes objects.
 //!
 //! `GANTRY_SIMULATIONS` sets the number of seeds; `GANTRY_SIMULATION_SEED` replays one.
 
@@ -29,17 +29,31 @@ fn after_faults_every_service_converges() {
     }
 }
 
-fn run(seed: u64) {
+/// Returns a cluster whose agents fail at random. With an odd seed, its users create Kubernetes objects instead of services.
+pub fn chaotic(seed: u64) -> World {
     let mut world = World::new(seed);
     for name in ["alpha", "beta", "gamma"] {
         world.join(name, &NodeSize::default());
     }
     world.chaos = true;
+    if !seed.is_multiple_of(2) {
+        world.start_kubernetes(seed);
+        let rounds = world.rng.below(12) as usize;
+        world.rounds(rounds);
+    }
+    world
+}
+
+fn run(seed: u64) {
+    let mut world = chaotic(seed);
     for _ in 0..80 {
         inject_event(&mut world);
     }
     heal(&mut world);
     settle(&mut world);
+    if world.kubernetes_seed.is_some() {
+        return world.assert_objects_converged();
+    }
     for service in world.service_ids() {
         assert_converged(&mut world, service);
     }
@@ -51,6 +65,12 @@ pub fn inject_event(world: &mut World) {
     let service = world.rng.pick(&services);
     let node = world.rng.pick(&nodes);
     match (world.rng.below(16), service, node) {
+        (0..=2, _, _) if let Some(seed) = world.kubernetes_seed => world.send_random_requests(seed),
+        (3, Some(service), _) if world.kubernetes_seed.is_some() && world.rng.one_in(3) => {
+            let revision = world.state.service(service).expect("just listed").revision;
+            world.broken.insert((service, revision));
+        }
+        (3 | 13, _, _) if world.kubernetes_seed.is_some() => world.rounds(2),
         (0, _, _) => {
             let name = ["web", "db", "job"][world.rng.below(3) as usize];
             let spec = random_spec(&mut world.rng);
@@ -125,6 +145,9 @@ pub fn heal(world: &mut World) {
             node.status = NodeStatus::Ready;
             node.availability = Availability::Active;
         });
+    }
+    if world.kubernetes_seed.is_some() {
+        return world.repair_objects();
     }
     for service in world.service_ids() {
         let stored = world.state.service(service).expect("just listed").clone();

@@ -1,4 +1,5 @@
-//! Properties of any cluster and batch. `PROPTEST_CASES` sets the number of cases.
+//! Properties of any cluster and batch. `PROPTEST_CASES` sets the number of cases. Half of the batches consist of
+//! Kubernetes pods, whose additional invariants are in `pods`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +14,7 @@ use gantry_state::State;
 use proptest::prelude::{Just, ProptestConfig, TestCaseError, prop_assert, prop_assert_eq, prop_oneof, proptest};
 use proptest::strategy::Strategy as _;
 
+use crate::pods;
 use crate::support::{NOW, cache_for, host_port, labelled, name, put, request, spec, write};
 
 fn any_node(number: u64) -> impl proptest::strategy::Strategy<Value = Node> {
@@ -118,7 +120,10 @@ fn any_spec() -> impl proptest::strategy::Strategy<Value = ServiceSpec> {
 
 pub fn any_batch() -> impl proptest::strategy::Strategy<Value = (Vec<Node>, Vec<Request>)> {
     let nodes = (any_node(1), any_node(2), any_node(3), any_node(4)).prop_map(|(a, b, c, d)| vec![a, b, c, d]);
-    let specs = proptest::collection::vec((any_spec(), 1u64..6), 1..4);
+    let specs = prop_oneof![
+        proptest::collection::vec((any_spec(), 1u64..6), 1..4),
+        proptest::collection::vec((pods::any_spec(), 1u64..6), 1..4),
+    ];
     (nodes, specs).prop_map(|(nodes, specs)| {
         let mut requests = Vec::new();
         for (service, (spec, count)) in specs.iter().enumerate() {
@@ -187,7 +192,8 @@ fn check_allocations(nodes: &[Node], requests: &[Request], decisions: &[Decision
         prop_assert!(on.addresses.insert(placed.address), "an address is allocated twice");
         prop_assert!(node.is_schedulable() && node.subnet.contains(placed.address));
         for constraint in &request.spec.placement.constraints {
-            prop_assert_eq!(node.labels["zone"] == "a", constraint.op == ConstraintOp::Equal);
+            let is_wanted = matches!(constraint.op, ConstraintOp::Equal | ConstraintOp::InExactly);
+            prop_assert_eq!(node.labels["zone"] == "a", is_wanted);
         }
         let most = request.spec.placement.max_replicas_per_node;
         prop_assert!(most == 0 || on.of_service[&request.service.0] <= most);
@@ -279,6 +285,7 @@ proptest! {
         check_allocations(&nodes, &requests, &decisions)?;
         check_affinity(&nodes, &requests, &decisions)?;
         check_skew(&nodes, &requests, &decisions)?;
+        pods::check(&nodes, &requests, &decisions)?;
     }
 
     #[test]

@@ -164,11 +164,10 @@ pub fn service(id: u64, title: &str, spec: &ServiceSpec) -> Object {
 pub fn cache_for(nodes: &[Node], requests: &[Request]) -> SchedulerCache {
     let mut objects: Vec<Object> = nodes.iter().cloned().map(Object::from).collect();
     let services: BTreeMap<u64, &Request> = requests.iter().map(|request| (request.service.0, request)).collect();
-    objects.extend(
-        services
-            .iter()
-            .map(|(id, request)| service(*id, request.service_name.as_str(), &request.spec)),
-    );
+    for (id, request) in services {
+        objects.push(service(id, request.service_name.as_str(), &request.spec));
+        objects.push(revision(id, request.revision, &request.spec));
+    }
     build_cache(objects)
 }
 

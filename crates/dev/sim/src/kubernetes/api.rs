@@ -1,7 +1,7 @@
 //! Decides on a request as the server's Kubernetes API does, without HTTP, authorization and webhooks.
 
 use gantry_auth::Principal;
-use gantry_env::Env;
+use gantry_env::{Env, Seeded};
 use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status, defaults, patch, strategy, validate};
@@ -9,13 +9,18 @@ use gantry_kube_translate::workloads::pods;
 use gantry_kube_translate::{DeleteOptions, ObjectKey, Propagation, Verdict, Write, uid, verbs};
 use gantry_leader::admission::policy;
 use gantry_leader::tasks::garbage::{self, Cursor};
-use gantry_model::ApiError;
+use gantry_model::spec::ServiceSpec;
+use gantry_model::{ApiError, Timestamp};
 use gantry_state::{State, Transaction};
 use serde_json::Value;
 
 use super::{NAMESPACE, Request};
+use crate::specs::initial_objects;
 
-/// Returns the transaction of a request, or why it is refused.
+/// Returns the transaction of a request.
+///
+/// # Errors
+/// Returns why the request is refused.
 pub fn decide(request: &Request, state: &State, env: &dyn Env) -> Result<Transaction, ApiError> {
     let principal = Principal::admin("sim");
     let mut write = Write::new(state, env, &principal, &[]);
@@ -36,7 +41,26 @@ pub fn decide(request: &Request, state: &State, env: &dyn Env) -> Result<Transac
     Ok(transaction)
 }
 
+/// Returns the spec that a workload gets in a new cluster, without the checks of Pod Security.
+///
+/// # Panics
+/// Panics if the object is not a valid workload.
+#[must_use]
+pub fn translate(workload: Value) -> ServiceSpec {
+    let env = Seeded::new(1, Timestamp(1));
+    let mut state = State::default();
+    state.apply(1, 1, &Transaction::new(env.now(), initial_objects(env.now())));
+    let principal = Principal::admin("sim");
+    let mut write = Write::new(&state, &env, &principal, &[]);
+    apply(&mut write, &state, &env, workload).expect("the object is valid");
+    let (transaction, _) = write.finish();
+    state.apply(2, 1, &transaction);
+    let service = state.services().next().expect("a workload has a service");
+    ServiceSpec::clone(&service.spec)
+}
+
 /// Returns the next step of the leader's garbage collectors, which may be empty.
+#[must_use]
 pub fn collect(state: &State, env: &dyn Env) -> Transaction {
     let (transaction, _) = garbage::collect_garbage(state, env, &Cursor::default(), &|_| true);
     if transaction.ops.is_empty() {
@@ -46,6 +70,7 @@ pub fn collect(state: &State, env: &dyn Env) -> Transaction {
 }
 
 /// Returns the object `Kind/name` as a client reads it.
+#[must_use]
 pub fn get(state: &State, object: &str) -> Option<Value> {
     let (kind, name) = object.split_once('/').expect("Kind/name");
     let resource = ResourceType::named(KubeKind::from_name(kind));
@@ -53,6 +78,7 @@ pub fn get(state: &State, object: &str) -> Option<Value> {
 }
 
 /// Returns the pods as a client lists them.
+#[must_use]
 pub fn list_pods(state: &State) -> Vec<Value> {
     let resource = ResourceType::named(KubeKind::Pod);
     let mut found = Vec::new();

@@ -12,13 +12,7 @@ use crate::specs::Behavior;
 /// Generates the requests of a run with their times, which are before `end_ms`, in no particular order.
 pub fn generate(seed: u64, end_ms: u64) -> Vec<(u64, Request)> {
     let rng = &mut Rng::new(seed ^ 0x8B5);
-    let mut requests = vec![(1_400, Request::Apply(manifests::service()))];
-    if rng.one_in(3) {
-        requests.push((1_400, Request::Apply(manifests::quota())));
-    }
-    if rng.one_in(2) {
-        requests.push((1_400, Request::Apply(manifests::budget())));
-    }
+    let mut requests = Vec::from_iter(settings(rng).into_iter().map(|request| (1_400, request)));
     // With fewer workloads, each meets more of the requests.
     let mut workloads = Vec::from(Workload::ALL);
     for _ in 0..rng.below(4) {
@@ -36,6 +30,37 @@ pub fn generate(seed: u64, end_ms: u64) -> Vec<(u64, Request)> {
         }
     }
     requests
+}
+
+/// Returns the requests for the objects that are not workloads.
+fn settings(rng: &mut Rng) -> Vec<Request> {
+    let mut requests = vec![Request::Apply(manifests::service())];
+    if rng.one_in(3) {
+        requests.push(Request::Apply(manifests::quota()));
+    }
+    if rng.one_in(2) {
+        requests.push(Request::Apply(manifests::budget()));
+    }
+    requests
+}
+
+/// Returns requests that create every workload, for a test without simulated time.
+#[must_use]
+pub fn initial_requests(seed: u64) -> Vec<Request> {
+    let rng = &mut Rng::new(seed);
+    let mut requests = settings(rng);
+    for workload in Workload::ALL {
+        requests.push(Request::Apply(manifests::workload(workload, seed, rng)));
+    }
+    requests
+}
+
+/// Returns a few requests that can follow the [`initial_requests`] of `seed`. The random number `choice` selects them.
+#[must_use]
+pub fn random_requests(seed: u64, choice: u64) -> Vec<Request> {
+    let rng = &mut Rng::new(choice);
+    let workload = rng.pick(&Workload::ALL).unwrap_or(Workload::Deployment);
+    related_requests(workload, seed, rng)
 }
 
 /// Returns requests that are sent at nearly the same time, in any order.
@@ -63,6 +88,7 @@ fn related_requests(workload: Workload, seed: u64, rng: &mut Rng) -> Vec<Request
 }
 
 /// Returns the requests after which the cluster can converge.
+#[must_use]
 pub fn repairs(state: &State) -> Vec<Request> {
     let mut requests = vec![Request::Delete("ResourceQuota/pods".to_string())];
     for workload in [Workload::Deployment, Workload::StatefulSet, Workload::DaemonSet] {

@@ -215,7 +215,7 @@ impl World {
                 ));
             }
         }
-        divergence.or_else(|| self.check.unfulfilled_workload())
+        divergence.or_else(|| kubernetes::unfulfilled_workload(state))
     }
 
     fn final_checks(&mut self) {

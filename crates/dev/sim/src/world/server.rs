@@ -6,7 +6,7 @@ use std::sync::Arc;
 use gantry_leader::dispatch::{Acknowledgements, Subscriptions};
 use gantry_leader::{Clocks, Controller, Leases, OutcomeUnknown, TermStatus, VolatileState};
 use gantry_model::event::EventKind;
-use gantry_model::object::{ClusterConfig, ClusterRecord, ImageRecord, NodeStatus, RootCertificate, TagRecord};
+use gantry_model::object::{ClusterConfig, NodeStatus};
 use gantry_model::{DurationMs, NodeId, ReplicaId};
 use gantry_state::{Change, Object, Op, Outcome, State, Transaction};
 
@@ -231,32 +231,7 @@ impl World {
 
     fn bootstrap_cluster(&mut self, server: usize) {
         let at = self.wall(server);
-        // The image is held by a nonexistent node, so that no node removal deletes it.
-        let image = serde_json::json!({
-            "digest": specs::DIGEST, "config_digest": specs::DIGEST, "size": 1, "platform": "linux/amd64", "nodes": [NodeId(1)],
-        });
-        let image: ImageRecord = serde_json::from_value(image).expect("a valid record");
-        let tag = TagRecord {
-            reference: specs::IMAGE.to_string(),
-            digest: specs::DIGEST.to_string(),
-            updated_at: at,
-        };
-        let cluster = ClusterRecord {
-            name: "sim".to_string(),
-            created_at: self.start_time,
-            keys: Default::default(),
-            root: RootCertificate {
-                certificate_pem: String::new(),
-                key_pem: String::new(),
-            },
-            config: ClusterConfig::default(),
-            subnets_allocated: 0,
-            last_backup_at: None,
-            recovery: None,
-            tunnels: Default::default(),
-        };
-        let objects = [Object::from(cluster), Object::from(image), Object::Tag(tag)];
-        let ops = objects.into_iter().map(|object| Op::Put(Box::new(object))).collect();
+        let ops = specs::initial_objects(self.start_time);
         let write = Transaction::new(at, ops).requiring(gantry_state::Precondition::Absent(gantry_state::Key::Cluster));
         self.propose(server, Origin::Controller(0), write);
     }

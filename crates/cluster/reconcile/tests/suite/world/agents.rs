@@ -105,7 +105,11 @@ impl World {
     }
 
     pub fn remove_node(&mut self, id: NodeId) {
-        self.write(vec![Op::Delete(Key::Node(id))]);
+        let ops = match self.kubernetes_seed {
+            Some(_) => gantry_reconcile::remove_node(&self.state, id),
+            None => vec![Op::Delete(Key::Node(id))],
+        };
+        self.write(ops);
     }
 
     /// The agent of a replica on a live node takes one step.
@@ -153,6 +157,7 @@ impl World {
                 next.phase = Phase::Running;
                 next.started_at = self.now.into();
             }
+            Phase::Running if self.kubernetes_seed.is_some() && (broken || fails) => return self.crash_pod(replica),
             Phase::Running if broken || (fails && self.rng.one_in(3)) => return ended(replica, Phase::Failed),
             Phase::Running if fails || self.crashes(replica) => self.restart(&mut next),
             Phase::Running if self.is_job(replica) => return ended(replica, Phase::Completed),
@@ -161,6 +166,17 @@ impl World {
                 next.health = Health::Healthy;
             }
             Phase::Completed | Phase::Stopped | Phase::Failed | Phase::Rejected | Phase::Lost => {}
+        }
+        next
+    }
+
+    /// The generated Jobs have the restart policy `Never`, and all other pods `Always`.
+    fn crash_pod(&mut self, replica: &Replica) -> Observed {
+        let mut next = replica.observed.clone();
+        self.restart(&mut next);
+        if self.is_job(replica) {
+            next.phase = Phase::Failed;
+            next.restarts = 0;
         }
         next
     }

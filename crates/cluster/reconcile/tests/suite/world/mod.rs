@@ -6,6 +6,8 @@
 
 pub mod agents;
 pub mod invariants;
+pub mod kubernetes;
+mod pod_invariants;
 pub mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,6 +105,8 @@ pub struct World {
     pub rejecting: BTreeSet<NodeId>,
     /// Whether agents fail at random.
     pub chaos: bool,
+    /// Set if the users create Kubernetes objects instead of services. It selects the fields that they cannot change.
+    pub kubernetes_seed: Option<u64>,
     next_id: u64,
 }
 
@@ -121,6 +125,7 @@ impl World {
             crashing: BTreeSet::new(),
             rejecting: BTreeSet::new(),
             chaos: false,
+            kubernetes_seed: None,
             next_id: 1,
         }
     }
@@ -168,7 +173,11 @@ impl World {
         };
         let plan = reconcile(&view, service, &mut || {
             next += 1;
-            ReplicaId(next)
+            match self.kubernetes_seed {
+                // A pod may take one of the following IDs to get a free name.
+                Some(_) => ReplicaId(Rng::new(next).next()).with_service_bits(service),
+                None => ReplicaId(next),
+            }
         });
         self.next_id = next;
         plan
@@ -195,8 +204,13 @@ impl World {
         }
         let mut transaction = Transaction::new(self.now, ops);
         transaction.require = plan.require;
+        let before = self.kubernetes_seed.map(|_| self.state.clone());
         self.commit(transaction);
         invariants::check(self);
+        if let Some(before) = before {
+            pod_invariants::check(self, &before, service);
+            self.collect_objects();
+        }
         true
     }
 

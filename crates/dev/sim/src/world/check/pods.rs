@@ -4,14 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_kube_objects::Json;
 use gantry_model::assignment::ReplicaAssignment;
-use gantry_model::object::{Node as NodeRecord, NodeStatus, Replica, Slot, StopCause};
+use gantry_model::object::{Replica, Slot, StopCause};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::{ReplicaId, ServiceId};
 use gantry_state::State;
-use serde_json::Value;
 
 use super::{Checker, RACE_MS};
-use crate::kubernetes::{AVAILABLE_MIN, PODS_MAX, Workload, ZONE, api};
+use crate::kubernetes::{AVAILABLE_MIN, PODS_MAX, Workload, api};
 use crate::world::node::Node;
 
 /// The state of these checks.
@@ -43,16 +42,6 @@ fn identity(item: &ReplicaAssignment) -> Option<String> {
         Workload::Job => Some(format!("{}/{}", item.service, item.slot)),
         Workload::Deployment | Workload::DaemonSet => None,
     }
-}
-
-fn is_in_zone(node: &NodeRecord) -> bool {
-    node.status == NodeStatus::Ready && node.labels.get("zone").is_some_and(|zone| zone == ZONE)
-}
-
-fn is_ready(pod: &Value) -> bool {
-    let is_ready_condition =
-        |condition: &Value| condition.text("type") == "Ready" && condition.text("status") == "True";
-    pod.items("status.conditions").iter().any(is_ready_condition)
 }
 
 impl Checker {
@@ -229,33 +218,5 @@ impl Checker {
         if let Some(old) = old {
             self.violation(now, "recreate", format!("{} was created beside {old}", new.object()));
         }
-    }
-
-    /// Describes a workload whose pods, as a client lists them, are not those that its spec asks for.
-    pub(crate) fn unfulfilled_workload(&self) -> Option<String> {
-        let pods = api::list_pods(&self.state);
-        for workload in Workload::ALL {
-            let wanted = match (workload, api::get(&self.state, &workload.object())) {
-                (_, None) => 0,
-                (Workload::Job | Workload::Pod, Some(_)) => continue,
-                (Workload::DaemonSet, Some(_)) => self.state.nodes().filter(|node| is_in_zone(node)).count(),
-                (Workload::Deployment | Workload::StatefulSet, Some(object)) => {
-                    object["spec"]["replicas"].as_u64().unwrap_or_default() as usize
-                }
-            };
-            let own = Vec::from_iter(
-                pods.iter()
-                    .filter(|pod| pod["metadata"]["labels"]["workload"] == workload.name()),
-            );
-            let ready = own.iter().filter(|pod| is_ready(pod)).count();
-            if (own.len(), ready) != (wanted, wanted) {
-                return Some(format!(
-                    "{} wants {wanted} pods, and has {} of which {ready} are ready",
-                    workload.object(),
-                    own.len()
-                ));
-            }
-        }
-        None
     }
 }

@@ -209,3 +209,24 @@ fn traffic_follows_replicas_that_are_relabeled_released_and_adopted() {
     }
     assert!(released > 0 && adopted > 0, "{released} released, {adopted} adopted");
 }
+
+/// Without a Service nothing routes to the pod, and with one its removal waits for all nodes.
+#[test]
+fn evicted_pod_is_drained_if_a_service_selects_it() {
+    let labels = json!({"workload": "solo"});
+    let metadata = json!({"namespace": "default", "name": "solo", "labels": labels});
+    let containers = json!([{"name": "main", "image": "app:1"}]);
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {"containers": containers}});
+    let spec = json!({"selector": labels, "ports": [{"port": 80}]});
+    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec});
+    let steps = json!([
+        {"at": 3_000, "action": {"kubernetes": {"apply": service}}},
+        {"at": 4_000, "action": {"kubernetes": {"apply": pod}}},
+        {"at": 8_000, "action": {"kubernetes": {"evict_pod": 0}}},
+    ]);
+    let mut script: Script = serde_json::from_value(json!({"seed": 1, "steps": steps})).expect("a script");
+    assert_eq!(violated_invariant(&script, None), None);
+    assert_eq!(violated_invariant(&script, Some(InjectedBug::AckEarly)), Some("drain"));
+    script.steps.remove(0);
+    assert_eq!(violated_invariant(&script, None), None);
+}

@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use gantry_model::NodeId;
 use gantry_model::object::{NodeStatus, Replica, StopCause};
 use gantry_model::phase::Phase;
+use gantry_model::resource::Kind;
+use gantry_model::spec::EndpointMode;
 
 use super::Checker;
 use crate::world::node::{Node, Routes};
@@ -23,7 +25,11 @@ impl Checker {
             .node
             .and_then(|node| self.state.node(node))
             .is_some_and(|node| node.status == NodeStatus::Ready);
-        if !serves || !live || after.desired_reason.is(StopCause::ServiceDeleted) {
+        if !serves
+            || !live
+            || after.desired_reason.is(StopCause::ServiceDeleted)
+            || self.is_deleted_without_frontend(after)
+        {
             return;
         }
         let Some(drained_at) = self.drained_at.get(&after.id).copied() else {
@@ -50,6 +56,17 @@ impl Checker {
             );
             self.violation(now, "drain", message);
         }
+    }
+
+    /// Returns whether a pod is deleted with its service, in a namespace where no frontend can select it. The nodes then list it only
+    /// as a member of its networks, under no name or virtual IP. An evicted Pod keeps the eviction as the reason of its stop.
+    fn is_deleted_without_frontend(&self, replica: &Replica) -> bool {
+        let service = self.state.service(replica.service);
+        service.is_some_and(|service| service.deleting && service.spec.endpoint_mode == EndpointMode::None)
+            && self
+                .state
+                .stored_claimants(Kind::Frontend, &replica.namespace)
+                .is_empty()
     }
 
     /// When a node's data path changes, checks that no drained and stopped replica is added back.

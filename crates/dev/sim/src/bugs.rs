@@ -3,6 +3,7 @@
 use gantry_model::ReplicaId;
 use gantry_model::object::{Node, NodeStatus, Replica, StopCause, StopReason};
 use gantry_model::phase::Desired;
+use gantry_model::spec::Mode;
 use gantry_state::{Key, Object, Op, Precondition, State, Transaction};
 
 /// A bug that can be injected.
@@ -42,6 +43,8 @@ pub enum InjectedBug {
     Unordered,
     /// A server that has lost synced entries votes as if it had not.
     DamagedVoter,
+    /// A job does not count its terminating replicas towards its parallelism.
+    UncountedTerminating,
     /// For [`crate::data`]: a node removes a complete copy that the leader does not know.
     DiscardStandby,
     /// For [`crate::data`]: nodes report no lineages, so that a restore undoes a failover.
@@ -54,7 +57,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All bugs with their command-line names.
-    pub const ALL: [(&'static str, Self); 21] = [
+    pub const ALL: [(&'static str, Self); 22] = [
         ("ack-early", Self::AckEarly),
         ("skip-drain", Self::SkipDrain),
         ("overbook", Self::Overbook),
@@ -72,6 +75,7 @@ impl InjectedBug {
         ("early-successor", Self::EarlySuccessor),
         ("unordered", Self::Unordered),
         ("damaged-voter", Self::DamagedVoter),
+        ("uncounted-terminating", Self::UncountedTerminating),
         ("discard-standby", Self::DiscardStandby),
         ("no-lineage", Self::NoLineage),
         ("no-retention", Self::NoRetention),
@@ -103,6 +107,7 @@ pub(crate) fn corrupt(bug: Option<InjectedBug>, write: &mut Transaction, state: 
             .retain(|precondition| !matches!(precondition, Precondition::Term(_))),
         Some(InjectedBug::StaleNode) => stale_node(write, state),
         Some(InjectedBug::LoseVolumes) => lose_volumes(write, state),
+        Some(InjectedBug::UncountedTerminating) => write.ops.extend(start_beside_terminating(state)),
         Some(InjectedBug::AllAtOnce) => extend_on_drain(write, state, |drained, reason| {
             let drain = |replica: &Replica| Op::SetDesiredState {
                 replica: replica.id,
@@ -156,6 +161,36 @@ fn extend_on_drain(write: &mut Transaction, state: &State, more: impl Fn(&Replic
         Some(more(state.replica(*replica)?, reason))
     });
     write.ops.splice(..0, more.unwrap_or_default());
+}
+
+/// Starts the next slot of a job that would have room for it without a terminating replica.
+fn start_beside_terminating(state: &State) -> Option<Op> {
+    let (job, parallelism) = state.services().find_map(|service| match service.spec.mode {
+        Mode::ReplicatedJob { parallelism, .. } => Some((service, parallelism as usize)),
+        Mode::Replicated { .. } | Mode::Global | Mode::GlobalJob => None,
+    })?;
+    let replicas = Vec::from_iter(state.replicas_of(job.id));
+    let active = replicas.iter().filter(|replica| replica.is_active()).count();
+    if job.deleting || job.job.ended.is_some() || active >= parallelism {
+        return None;
+    }
+    let terminating = replicas
+        .iter()
+        .find(|replica| replica.desired > Desired::Run && replica.holds_resources())?;
+    let slot = job
+        .spec
+        .numbered_slots()
+        .find(|slot| replicas.iter().all(|replica| replica.slot != *slot))?;
+    Some(Op::put(Object::Replica(Replica {
+        id: ReplicaId(!terminating.id.0).with_service_bits(job.id),
+        slot,
+        node: None,
+        address: None,
+        desired: Desired::Run,
+        desired_reason: Default::default(),
+        observed: Default::default(),
+        ..Replica::clone(terminating)
+    })))
 }
 
 fn lose_volumes(write: &mut Transaction, state: &State) {

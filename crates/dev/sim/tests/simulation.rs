@@ -96,6 +96,13 @@ fn injected_bugs_are_detected() {
     }
 }
 
+#[test]
+fn terminating_pods_that_exceed_the_parallelism_are_detected() {
+    let bug = Some(InjectedBug::UncountedTerminating);
+    let mut scripts = (16..SEEDS_PER_BUG).map(Script::kubernetes);
+    assert!(scripts.any(|script| violated_invariant(&script, bug) == Some("job-parallelism")));
+}
+
 /// Loads a regression script.
 fn load_script(name: &str) -> Script {
     let path = format!("{}/seeds/{name}.json", env!("CARGO_MANIFEST_DIR"));

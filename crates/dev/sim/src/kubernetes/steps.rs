@@ -29,7 +29,24 @@ pub fn generate(seed: u64, end_ms: u64) -> Vec<(u64, Request)> {
             requests.push((at + rng.pick(&[0, 5, 300, 2_000]).unwrap_or(0), request));
         }
     }
+    requests.extend(
+        job_interruptions(&requests, rng)
+            .into_iter()
+            .filter(|(at, _)| *at < end_ms),
+    );
     requests
+}
+
+/// Returns evictions that follow the creation of a Job. Its pods end so soon that a request at a random time rarely meets one.
+fn job_interruptions(requests: &[(u64, Request)], rng: &mut Rng) -> Vec<(u64, Request)> {
+    let mut evictions = Vec::new();
+    for (at, request) in requests {
+        if matches!(request, Request::Apply(object) if object["kind"] == "Job") && rng.one_in(2) {
+            // The Job's pods are the first by name.
+            evictions.push((at + rng.between(300, 2_000), Request::EvictPod(0)));
+        }
+    }
+    evictions
 }
 
 /// Returns the requests for the objects that are not workloads.

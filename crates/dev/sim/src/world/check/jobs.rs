@@ -24,7 +24,7 @@ pub(super) struct History {
     /// When each pod that has failed by itself did so.
     failed: BTreeMap<ReplicaId, usize>,
     /// The time of the last change of the spec.
-    changed_at: u64,
+    changed_at: Option<u64>,
 }
 
 pub(super) type Histories = BTreeMap<ServiceId, History>;
@@ -44,7 +44,7 @@ impl Checker {
             return;
         }
         if before.spec != after.spec {
-            self.jobs.entry(after.id).or_default().changed_at = now;
+            self.jobs.entry(after.id).or_default().changed_at = Some(now);
         }
         let [old, new] = [before, after].map(|job| job.job.ended.as_ref().map(|outcome| outcome.reason));
         if old.is_some() && old != new {
@@ -127,7 +127,7 @@ impl Checker {
         let counted = self.state.replicas_of(new.service).filter(counts);
         let active = BTreeSet::from_iter(counted.map(|replica| replica.slot)).len();
         let parallelism = job["spec"]["parallelism"].as_u64().unwrap_or_default() as usize;
-        if active > parallelism && now > history.changed_at + RACE_MS {
+        if active > parallelism && history.changed_at.is_none_or(|at| now > at + RACE_MS) {
             return Some((
                 "job-parallelism",
                 format!("that makes {active} active pods, {parallelism} allowed"),

@@ -175,11 +175,12 @@ impl Checker {
         }
     }
 
-    /// Returns whether a replica is still stopping, on a node that has been ready for longer than a decision can be in flight.
+    /// Returns whether a replica is still stopping, on a node that every decision in flight has seen as ready.
     pub(super) fn is_terminating(&self, now: u64, replica: &Replica) -> bool {
         let Some(node) = replica.node else { return false };
         let changed_at = self.nodes_changed.get(&node).copied().unwrap_or(0);
-        let responds = self.state.is_ready(node) && now > changed_at + RACE_MS;
+        let was_never_down = self.ready_since.get(&node) < self.placed_by.get(&replica.id);
+        let responds = self.state.is_ready(node) && (was_never_down || now > changed_at + RACE_MS);
         replica.desired > Desired::Run && replica.holds_resources() && responds
     }
 

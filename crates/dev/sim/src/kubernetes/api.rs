@@ -89,9 +89,10 @@ pub fn list_pods(state: &State) -> Vec<Value> {
 }
 
 fn choose_pod(state: &State, choice: usize) -> Option<Value> {
-    let pods = list_pods(state);
-    let position = choice.checked_rem(pods.len())?;
-    pods.into_iter().nth(position)
+    let resource = ResourceType::named(KubeKind::Pod);
+    let entries = Vec::from_iter(verbs::list(state, resource, Some(NAMESPACE)));
+    let position = choice.checked_rem(entries.len())?;
+    verbs::get(state, resource, &entries[position].key).map(|pod| pod.value)
 }
 
 fn type_of(object: &Value) -> &'static ResourceType {

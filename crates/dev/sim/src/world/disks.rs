@@ -30,7 +30,7 @@ pub enum DiskSnapshot {
 pub struct ServerFiles {
     term: u64,
     log: Log,
-    snapshot: Vec<u8>,
+    snapshot: Box<gantry_state::State>,
 }
 
 /// What an agent stores.
@@ -46,7 +46,7 @@ impl World {
         let files = ServerFiles {
             term: machine.term,
             log: machine.synced.clone(),
-            snapshot: machine.snapshot.clone(),
+            snapshot: Box::new(machine.snapshot.clone()),
         };
         DiskSnapshot::Server(server, files)
     }
@@ -69,7 +69,7 @@ impl World {
                     let machine = &mut self.servers[server];
                     machine.term = files.term;
                     machine.synced = files.log;
-                    machine.snapshot = files.snapshot;
+                    machine.snapshot = *files.snapshot;
                 }
             }
             DiskSnapshot::Node(node, files) => {

@@ -215,6 +215,10 @@ impl World {
                 ));
             }
         }
+        // Rendering the pods is slow, and depends only on the state.
+        if self.check.idle_since.is_some_and(|(_, entries)| entries == newest) {
+            return divergence;
+        }
         divergence.or_else(|| kubernetes::unfulfilled_workload(state))
     }
 

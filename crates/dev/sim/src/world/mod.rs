@@ -87,7 +87,8 @@ pub enum Event {
 struct Queued {
     at: u64,
     order: u64,
-    event: Event,
+    /// Boxed, because the heap moves its elements.
+    event: Box<Event>,
 }
 
 impl PartialEq for Queued {
@@ -184,7 +185,7 @@ impl World {
         self.queue.push(Reverse(Queued {
             at: self.now + delay,
             order: self.queued,
-            event,
+            event: Box::new(event),
         }));
     }
 
@@ -198,7 +199,7 @@ impl World {
         };
         self.now = next.at;
         self.trace.event(self.now, &next.event);
-        self.dispatch(next.event);
+        self.dispatch(*next.event);
         true
     }
 

@@ -57,8 +57,8 @@ pub struct Server {
     pub progress: Option<LeaderProgress>,
     /// The applied state.
     pub state: State,
-    /// The latest snapshot on disk.
-    pub snapshot: Vec<u8>,
+    /// The latest snapshot on disk. Most are never read, so it is encoded only then.
+    pub snapshot: State,
     /// The leader's tasks, while they are running.
     pub leader: Option<Leader>,
     /// Wall clock skew in milliseconds.
@@ -116,10 +116,7 @@ impl World {
         machine.log = machine.synced.clone();
         machine.leader_seen_at = now;
         machine.election_timeout = election_timeout;
-        machine.state = match machine.snapshot.is_empty() {
-            true => State::default(),
-            false => rmp_serde::from_slice(&machine.snapshot).expect("snapshot is valid"),
-        };
+        machine.state = through_snapshot(&machine.snapshot);
         machine.commit = machine.state.revision() as usize;
         let incarnation = machine.incarnation;
         let delay = self.rng.below(TICK_MS);
@@ -266,7 +263,7 @@ impl World {
                 }
             };
             if (index as u64).is_multiple_of(SNAPSHOT_EVERY) {
-                machine.snapshot = rmp_serde::to_vec_named(&machine.state).expect("state is serializable");
+                machine.snapshot = machine.state.clone();
             }
             if index > self.check.committed() {
                 self.trace.log(self.now, || {
@@ -318,9 +315,8 @@ impl World {
     }
 
     pub(crate) fn install_snapshot(&mut self, from: usize, to: usize) {
-        let bytes = rmp_serde::to_vec_named(&self.servers[from].state).expect("state is serializable");
-        self.servers[to].state = rmp_serde::from_slice(&bytes).expect("snapshot is valid");
-        self.servers[to].snapshot = bytes;
+        self.servers[to].state = through_snapshot(&self.servers[from].state);
+        self.servers[to].snapshot = self.servers[from].state.clone();
         self.trace.log(self.now, || {
             format!("server {to} installed a snapshot from server {from}")
         });
@@ -421,6 +417,12 @@ impl World {
         }
         self.pump(server);
     }
+}
+
+/// Encodes and decodes a state, which rebuilds its indexes.
+fn through_snapshot(state: &State) -> State {
+    let bytes = rmp_serde::to_vec_named(state).expect("state is serializable");
+    rmp_serde::from_slice(&bytes).expect("snapshot is valid")
 }
 
 /// Returns a human-readable description of an entry. `state` is the state after the entry.

@@ -43,6 +43,9 @@ impl Trace {
             Event::Raft(from, to, _) => self.hash_u64((*from as u64) << 8 | *to as u64),
             Event::Synced(server, ..) => self.hash_u64(0x1_0000 | *server as u64),
             Event::ProposalOutcome(id, _) => self.hash_u64(0x2_0000 | *id),
+            Event::ServerTick(server, _) => self.hash_u64(0x3_0000 | *server as u64),
+            Event::AgentTick(node, _) => self.hash_u64(0x4_0000 | *node as u64),
+            Event::Delivered(connection, up) => self.hash_u64(0x5_0000 | *connection << 1 | u64::from(*up)),
             other => {
                 // The remaining events are small, so formatting each of them is cheap.
                 let _infallible = write!(self.scratch, "{other:?}");

@@ -76,8 +76,8 @@ impl Checker {
             return;
         };
         for object in [QUOTA, BUDGET] {
-            if api::get(&self.state, object).is_some() {
-                self.pods.limited_since.entry(object).or_insert(now);
+            if !self.pods.limited_since.contains_key(object) && api::get(&self.state, object).is_some() {
+                self.pods.limited_since.insert(object, now);
             }
         }
         self.check_quota(now, replica);

@@ -33,10 +33,14 @@ pub(super) async fn first_replica(shared: &Arc<Shared>, namespace: &Name, servic
         .map_err(retry)?
         .into_iter()
         .min_by_key(|Record { item, machine, .. }| {
+            let observed = machine.observed();
+            let has_ended = observed.phase.is_terminal();
             (
                 item.slot,
-                machine.observed().phase.is_terminal(),
+                has_ended,
                 item.desired,
+                // A replica that has ended is assigned as stopped, even if it is the current one.
+                Reverse(observed.started_at.get().filter(|_| has_ended)),
                 Reverse(item.revision),
             )
         });

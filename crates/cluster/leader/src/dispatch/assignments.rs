@@ -202,7 +202,7 @@ fn replica_assignment(state: &State, node: NodeId, id: ReplicaId) -> Option<Repl
         slot: replica.slot,
         revision: replica.revision,
         address: replica.address?,
-        desired: replica.desired,
+        desired: assigned_state(replica),
         stop_timeout: stop_timeout(state, replica),
         is_watched: replica.is_watched,
         spec: revision.spec.clone(),
@@ -248,6 +248,15 @@ fn pod_assignment(state: &State, node: &Node, replica: &Replica) -> Arc<PodAssig
         annotations: replica.metadata().annotations.clone(),
         conditions: true_conditions.map(|condition| condition.kind.clone()).collect(),
     })
+}
+
+/// Returns the desired state that a replica's node receives. One that has ended is at least stopped: a node whose disk was rolled back
+/// would otherwise run it again, beside its successor.
+pub(super) fn assigned_state(replica: &Replica) -> Desired {
+    match replica.observed.phase.is_terminal() {
+        true => replica.desired.max(Desired::Stop),
+        false => replica.desired,
+    }
 }
 
 /// Returns the grace period that a request has set for the stop of this replica.

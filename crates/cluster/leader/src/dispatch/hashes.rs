@@ -9,7 +9,7 @@ use gantry_model::assignment::AssignmentKey;
 use gantry_state::State;
 
 use super::assignment_cache::SharedAssignments;
-use super::assignments::{assignment, stop_timeout};
+use super::assignments::{assigned_state, assignment, stop_timeout};
 use super::ingress;
 use super::members::Networks;
 use super::sent::{credentials_mark, metadata_mark, replica_mark};
@@ -36,7 +36,7 @@ pub fn assignment_hashes(
         let current = referenced.filter_map(|(kind, name)| state.data_named(*kind, &replica.namespace, name));
         others.extend(current.map(|record| AssignmentKey::Data(record.id)));
         if replica.node == Some(node) && replica.address.is_some() {
-            let mark = replica_mark(replica.desired, stop_timeout(state, replica), revision.settings)
+            let mark = replica_mark(assigned_state(replica), stop_timeout(state, replica), revision.settings)
                 | u64::from(credentials_mark(state, revision.has_credentials));
             hashes.push((AssignmentKey::Replica(replica.id), mark | metadata_mark(replica)));
         }

@@ -21,7 +21,7 @@ use gantry_state::{Change, Claimant, NewEvent, Object, Op, State};
 
 use super::addresses;
 use super::assignment_cache::SharedAssignments;
-use super::assignments::{changes_set, changes_status, data_keys};
+use super::assignments::{assigned_state, changes_set, changes_status, data_keys};
 use super::frontends::may_be_policed;
 use super::ingress;
 use super::ingress_changes::IngressChanges;
@@ -365,8 +365,15 @@ impl Subscriptions {
         let pending = fanout.of(node);
         pending.networks |= membership_changed;
         pending.left |= membership_changed && was_there;
-        // Do not echo the node's own reports back to it.
-        let assigned = |replica: &Replica| (replica.node, replica.desired, replica.metadata().version);
+        // Do not echo the node's own reports back to it, apart from the end of a replica.
+        let assigned = |replica: &Replica| {
+            (
+                replica.node,
+                replica.desired,
+                assigned_state(replica),
+                replica.metadata().version,
+            )
+        };
         if before.map(assigned) != after.map(assigned) {
             pending.keys.insert(AssignmentKey::Replica(replica.id));
             pending.keys.extend(data_keys(state, replica));

@@ -8,7 +8,7 @@ use gantry_model::{DurationMs, ObjectRef};
 use gantry_state::{Key, NewEvent, Op, State};
 
 use crate::builder::{Disposition, PlanBuilder};
-use crate::{adoption, cron, depends, drain, exclusive, reap};
+use crate::{adoption, cron, depends, drain, exclusive, fence, reap};
 
 /// Interval between checks of a rollout that a deletion waits for.
 const ROLLOUT_POLL: DurationMs = DurationMs::secs(1);
@@ -43,8 +43,12 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
     };
     for replica in builder.replicas() {
         if on_absent_node(builder, replica) && replica.desired == Desired::Remove && !is_unfenced(state, replica) {
-            // A node that reconnects stops every replica the leader does not list, so there is no need to wait for it.
-            builder.delete_replica(replica);
+            // A node that reconnects stops every replica the leader does not list, so there is no need to wait for it. But a service that
+            // is created again must not start while a leased replica is still stopping.
+            match fence::time_left_to_stop(builder.view, replica) {
+                Some(left) => builder.requeue_at(builder.view.now.after(left)),
+                None => builder.delete_replica(replica),
+            }
         } else {
             let reason = match replica.desired_reason.is_disruption() && service.metadata.single_replica.is_some() {
                 true => replica.desired_reason.clone(),

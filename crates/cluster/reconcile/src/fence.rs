@@ -199,6 +199,14 @@ fn is_later_in_slot(other: &Replica, replica: &Replica) -> bool {
     other.slot == replica.slot && (other.created_at, other.id) > (replica.created_at, replica.id)
 }
 
+/// Returns how much longer an unreachable node may take to stop a leased replica; `None` if waiting would change nothing.
+pub(crate) fn time_left_to_stop(view: &View<'_>, replica: &Replica) -> Option<DurationMs> {
+    if !may_run_unreachably(view, replica) || is_superseded(view.state, replica) {
+        return None;
+    }
+    time_until_fenced(view, replica).filter(|left| *left > DurationMs::ZERO)
+}
+
 /// Returns the time until the replica is guaranteed to have stopped, or `None` if there is no guarantee.
 fn time_until_fenced(view: &View<'_>, replica: &Replica) -> Option<DurationMs> {
     let state = view.state;

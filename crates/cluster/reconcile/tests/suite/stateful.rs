@@ -225,6 +225,18 @@ fn reported_exit_of_exclusive_replica_skips_the_wait() {
 }
 
 #[test]
+fn deletion_of_an_exclusive_service_waits_for_fencing() {
+    let (mut world, _) = World::with_nodes(3);
+    let (id, node) = exclusive(&mut world);
+    world.edit_node(node, |node| node.status = NodeStatus::Down);
+    world.delete_service(id);
+    world.rounds(10);
+    assert_eq!(world.state.replicas_of(id).count(), 1, "it may be in its grace period");
+    world.rounds(5);
+    assert!(world.state.service(id).is_none(), "{:#?}", world.describe());
+}
+
+#[test]
 fn exclusive_job_runs_again_after_fencing() {
     let (mut world, _) = World::with_nodes(2);
     let mut spec = plain(Mode::ReplicatedJob {

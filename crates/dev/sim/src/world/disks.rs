@@ -75,6 +75,9 @@ impl World {
             DiskSnapshot::Node(node, files) => {
                 self.crash_node(node);
                 let machine = &mut self.nodes[node];
+                for (item, _) in files.records.values() {
+                    self.check.record_restored(machine, item);
+                }
                 machine.records = files.records;
                 machine.completed = files.completed;
                 machine.saved = files.saved;

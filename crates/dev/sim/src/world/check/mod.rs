@@ -85,6 +85,8 @@ pub struct Checker {
     exclusive_since: BTreeMap<ServiceId, usize>,
     /// Index of the entry that assigned each replica to its node.
     placed_by: BTreeMap<ReplicaId, usize>,
+    /// Replicas without a lease that had ended, and whose earlier record the rollback of a disk has brought back.
+    revived: BTreeSet<ReplicaId>,
     writes: data::Writes,
     pods: pods::Pods,
     jobs: jobs::Histories,

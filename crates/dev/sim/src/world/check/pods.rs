@@ -44,6 +44,10 @@ fn identity(item: &ReplicaAssignment) -> Option<String> {
     }
 }
 
+fn is_drained(replica: &Replica) -> bool {
+    replica.desired_reason.to_string().ends_with("is drained")
+}
+
 impl Checker {
     /// Checks that a container starts only while no other pod with its identity runs on any node of the cluster.
     pub(crate) fn check_identity(&mut self, now: u64, nodes: &[Node], node: usize, item: &ReplicaAssignment) {
@@ -58,7 +62,8 @@ impl Checker {
                 continue;
             }
             for other in machine.running() {
-                if other != item.id && self.pods.identities.get(&other) == Some(&identity) {
+                let is_revived = self.revived.contains(&item.id) || self.revived.contains(&other);
+                if other != item.id && !is_revived && self.pods.identities.get(&other) == Some(&identity) {
                     let there = machine.number;
                     let message = format!(
                         "{identity} started as {} on node {node} while {other} runs on node {there}",
@@ -105,7 +110,7 @@ impl Checker {
             {
                 self.check_scale_in(now, after);
             }
-            Some(Workload::Pod) if is_stopped && after.desired_reason.to_string().ends_with("is drained") => {
+            Some(Workload::Pod) if is_stopped && is_drained(after) => {
                 self.pods.moving.insert(after.service);
             }
             Some(Workload::Pod)
@@ -144,7 +149,10 @@ impl Checker {
         let has_raced = now <= self.pods.disrupted_at + RACE_MS;
         let is_successor = |other: &Replica| other.slot == evicted.slot && other.is_ready();
         let has_successor = self.state.replicas_of(evicted.service).any(is_successor);
-        if !self.is_in_force(now, BUDGET) || has_raced || has_successor {
+        // A budget does not bind a rollout. If that replaces a pod on a drained node, the drain is given as the reason.
+        let service = self.state.service(evicted.service);
+        let is_updated = is_drained(evicted) && service.is_some_and(|service| service.revision != evicted.revision);
+        if !self.is_in_force(now, BUDGET) || is_updated || has_raced || has_successor {
             return;
         }
         let is_member = |replica: &&Replica| workload_of(&self.state, replica) == Some(Workload::Deployment);

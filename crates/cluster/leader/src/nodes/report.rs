@@ -35,6 +35,10 @@ pub fn report(state: &State, node: NodeId, id: ReplicaId, mut report: Report) ->
         // After a failover, this is the case for nearly every replica.
         Report::Observed(observed) if !replica.observed.is_superseded_by(&observed) => None,
         Report::Observed(mut observed) => {
+            // An agent that has lost its record does not know of the start, which shows that the replica has used its volumes.
+            if observed.started_at.is_none() {
+                observed.started_at = replica.observed.started_at;
+            }
             if let Some(revision) = state.revision_of(replica.service, replica.revision) {
                 super::confidential::conceal(&revision.spec, &mut observed);
             }
@@ -117,6 +121,21 @@ mod tests {
         assert!(report(&state, HERE, ONE, observed_report(Phase::Running, 4)).is_some());
         // An agent whose sequence number was reset.
         assert!(report(&state, HERE, ONE, observed_report(Phase::Stopped, 1)).is_some());
+    }
+
+    #[test]
+    fn start_is_remembered_if_the_agent_has_lost_its_record() {
+        let mut state = state();
+        let observed = Observed {
+            phase: Phase::Running,
+            started_at: Timestamp(9).into(),
+            ..Observed::default()
+        };
+        write(&mut state, vec![Op::Observe { replica: ONE, observed }]);
+        let op = report(&state, HERE, ONE, observed_report(Phase::Stopped, 1));
+        write(&mut state, vec![op.expect("the report is new")]);
+        let replica = state.replica(ONE).expect("it exists");
+        assert_eq!(replica.observed.started_at.get(), Some(Timestamp(9)));
     }
 
     #[test]

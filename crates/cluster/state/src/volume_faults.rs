@@ -89,8 +89,8 @@ fn fault_of(record: &VolumeRecord, before: &NodeFacts, after: &NodeFacts) -> Opt
     if after.missing_volumes.iter().any(|name| record.covers(name)) {
         return Some(VolumeFault::Missing);
     }
-    // A cache may be older, and a recovered record may be the one that is outdated.
-    if !record.pinned || record.is_missing || before.is_outdated {
+    // A cache may be older, and a recovered record may be the one that is outdated. A fault from before the backup still holds.
+    if !record.pinned || record.is_missing || (before.is_outdated && record.fault.is_none()) {
         return None;
     }
     let mut lineages = record.lineages.iter();
@@ -104,12 +104,19 @@ fn compare(
     before: &NodeFacts,
     after: &NodeFacts,
 ) -> Option<VolumeFault> {
-    if after.unverified_copies.contains(name) || is_retired(after, known) {
+    if after.unverified_copies.contains(name) {
         return None;
     }
     let previous = before.copies.get(name);
     // A volume that a user has removed for good leaves no trace, but a disk is rolled back or replaced only with a reboot.
     let has_rebooted = before.instance != after.instance && previous.is_some();
+    // A rollback may also bring back a retired copy, from which the one that has vanished was made.
+    let has_vanished = has_rebooted
+        && !after.copies.contains_key(name)
+        && previous.is_some_and(|previous| !is_retired(after, &previous.lineage));
+    if is_retired(after, known) && !has_vanished {
+        return None;
+    }
     let Some(copy) = after.copies.get(name) else {
         let is_given_up = before.missing_volumes.contains(name);
         let is_unexplained = has_rebooted || (record.fault.is_some() && !is_given_up);

@@ -365,6 +365,11 @@ impl World {
         let before = machine.writes();
         machine.roll_back(snapshot);
         let mut lost = &before - &machine.writes();
+        self.oracle.rolled_back.extend(&lost);
+        // No record has the lineage of an unverified copy.
+        if copies::unverified(&self.state).any(|located| Self::index(located.node.id) == node) {
+            self.waive_unrecorded_rollback(node);
+        }
         if !has_reported {
             self.oracle.give_up(lost.clone(), Waiver::Skipped);
         }
@@ -372,6 +377,27 @@ impl World {
         self.oracle.give_up(lost, Waiver::Released);
         self.may_dispute = true;
         Some(())
+    }
+
+    /// Gives up what a restored cluster cannot miss after a rollback of the node: the writes of which it knows no other copy, and
+    /// the volumes without a record that the disk now shows as deleted.
+    fn waive_unrecorded_rollback(&mut self, node: usize) {
+        let mut heard = Contents::new();
+        for machine in &self.machines {
+            if self
+                .state
+                .node(machine.id)
+                .is_some_and(|known| !known.facts.is_outdated)
+            {
+                heard.extend(machine.writes());
+            }
+        }
+        self.oracle.release_unheard_rollbacks(&[&heard]);
+        for directory in self.machines[node].disk.copies.values() {
+            if directory.copy.kind == CopyKind::Deleted && self.state.record_of(&directory.copy.volume).is_none() {
+                self.oracle.give_up(directory.contents.clone(), Waiver::Skipped);
+            }
+        }
     }
 
     /// Leaves two machines, so that the project can run again.

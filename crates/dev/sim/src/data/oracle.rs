@@ -32,6 +32,8 @@ struct Write {
 #[derive(Debug, Default)]
 pub(super) struct Oracle {
     writes: Vec<Write>,
+    /// The writes that a rollback has taken from a disk.
+    pub(super) rolled_back: Contents,
 }
 
 /// Returns what a user takes for one volume: its name, or the mount point of an anonymous one, whichever service ID it has.
@@ -50,6 +52,7 @@ impl Oracle {
         });
         for write in contents.iter() {
             self.writes[*write].is_required = true;
+            self.rolled_back.remove(write);
         }
     }
 
@@ -86,6 +89,14 @@ impl Oracle {
                 self.give_up(&own - &kept, Waiver::Skipped);
             }
         }
+    }
+
+    /// Gives up the rolled back writes that are not among the `heard` copies. A restored cluster has no other evidence of the rollback,
+    /// so the volume that it continues with supersedes them (`docs/design/faults.md`).
+    pub(super) fn release_unheard_rollbacks(&mut self, heard: &[&Contents]) {
+        let mut unheard = self.rolled_back.clone();
+        unheard.retain(|write| !heard.iter().any(|copy| copy.contains(write)));
+        self.give_up(unheard, Waiver::Released);
     }
 
     pub(super) fn all(&self) -> Contents {

@@ -77,6 +77,7 @@ impl World {
             .flat_map(|node| self.machines[*node].disk.directories());
         let heard: Vec<&Contents> = directories.map(|directory| &directory.contents).collect();
         self.oracle.skip_unheard(&heard, waived);
+        self.oracle.release_unheard_rollbacks(&heard);
         self.may_dispute |=
             (self.machines.iter()).any(|machine| machine.power != Power::On && !machine.disk.copies.is_empty());
         for node in &responding {

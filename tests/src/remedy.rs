@@ -6,12 +6,8 @@ use crate::{Cluster, CommandOutput, until};
 #[must_use]
 pub fn find_remedy(text: &str, finding: &str, part: &str) -> Option<String> {
     let (_, rest) = text.split_once(finding)?;
-    rest.match_indices("gantry ").find_map(|(start, program)| {
-        let quote = rest[..start]
-            .chars()
-            .next_back()
-            .filter(|quote| ['`', '\''].contains(quote))?;
-        let (arguments, _) = rest[start + program.len()..].split_once(quote)?;
+    rest.split("`gantry ").skip(1).find_map(|command| {
+        let (arguments, _) = command.split_once('`')?;
         arguments.contains(part).then(|| arguments.to_string())
     })
 }

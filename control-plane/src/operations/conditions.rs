@@ -51,7 +51,7 @@ pub fn add_for_service(reply: &mut ExplainReply, state: &State, service: &Servic
     failing.sort_unstable();
     // The cause is left out, because it may name the objects of other namespaces.
     if let Some(first) = failing.first() {
-        let hint = format!("run 'gantry explain {first}' for the cause");
+        let hint = format!("run `gantry explain {first}` for the cause");
         add(reply, &failing, "an operation keeps failing", hint);
     }
 }
@@ -105,11 +105,11 @@ pub fn describe(condition: &NodeCondition) -> String {
 pub fn hint(condition: &NodeCondition, node: &str) -> String {
     match condition {
         NodeCondition::ShuttingDown => format!("wait for {node} to reboot, or start it once it is off"),
-        NodeCondition::ShutDown => format!("start {node} again; if it is off for good, run 'gantry node rm {node}'"),
-        NodeCondition::DiskPressure => format!("free disk space on {node} (see 'gantry system df --node {node}')"),
+        NodeCondition::ShutDown => format!("start {node} again; if it is off for good, run `gantry node rm {node}`"),
+        NodeCondition::DiskPressure => format!("free disk space on {node} (see `gantry system df --node {node}`)"),
         NodeCondition::MemoryPressure => format!("free memory on {node}, or set memory reservations and limits"),
         NodeCondition::PidPressure => format!("stop processes on {node}, or set pids_limit"),
-        NodeCondition::NetworkUnavailable => format!("run 'gantry doctor' to find the fault on {node}"),
+        NodeCondition::NetworkUnavailable => format!("run `gantry doctor` to find the fault on {node}"),
         NodeCondition::DiskUnwritable(_) => {
             format!(
                 "check the disk and the file system on {node} (see 'dmesg' and 'df'); the node recovers when they do"

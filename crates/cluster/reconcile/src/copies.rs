@@ -645,7 +645,7 @@ fn explain_dispute(state: &State, record: &VolumeRecord, reason: &str) -> Explan
         String::new()
     } else {
         format!(
-            "start any node that is missing, or choose a copy: '{}' lists them",
+            "start any node that is missing, or choose a copy: `{}` lists them",
             list_command(record)
         )
     };

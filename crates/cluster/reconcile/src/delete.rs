@@ -134,7 +134,7 @@ pub fn deletion_blocker(state: &State, service: &Service) -> Option<(String, Str
     let option = if has_volumes { "--abandon-volumes " } else { "" };
     Some((
         format!("waiting for node {name}, which is down and may still run an exclusive replica"),
-        format!("reconnect node {name}; if the machine is permanently off, run 'gantry node rm {option}{name}'"),
+        format!("reconnect node {name}; if the machine is permanently off, run `gantry node rm {option}{name}`"),
     ))
 }
 

@@ -290,7 +290,7 @@ impl Check<'_> {
                 return Some(Unmet {
                     blocker: Blocker::Pending,
                     reason: format!("{name} to start"),
-                    hint: format!("see 'gantry explain {}/{name}'", other.namespace),
+                    hint: format!("see `gantry explain {}/{name}`", other.namespace),
                 });
             }
             None => {}
@@ -314,7 +314,7 @@ impl Check<'_> {
                 reason: format!("dependency {name} failed: {failure}"),
                 // A dependency that is blocked itself has no logs.
                 hint: blocked_by.map_or_else(
-                    || format!("see 'gantry logs {}/{name}', then apply again", other.namespace),
+                    || format!("see `gantry logs {}/{name}`, then apply again", other.namespace),
                     |(_, why)| why.hint.clone(),
                 ),
             });
@@ -434,7 +434,7 @@ fn hint(other: &Service, name: &Name, condition: DependencyCondition) -> String 
     if condition == DependencyCondition::CompletedSuccessfully && restarts_for_ever {
         return format!("{name} is restarted whenever it exits: set restart: \"no\" or on-failure on it");
     }
-    format!("see 'gantry explain {}/{name}'", other.namespace)
+    format!("see `gantry explain {}/{name}`", other.namespace)
 }
 
 fn is_healthy(replica: &Replica) -> bool {

@@ -84,7 +84,7 @@ fn waits_for(state: &State, replica: &Replica) -> (String, String) {
         .replicas_of(replica.service)
         .filter(|other| other.slot == replica.slot && other.id != replica.id && other.created_at >= replica.created_at)
         .max_by_key(|other| (other.created_at, other.id));
-    let hint = |of: &Replica| format!("see 'gantry explain {}/{}'", of.namespace, replica_name(state, of));
+    let hint = |of: &Replica| format!("see `gantry explain {}/{}`", of.namespace, replica_name(state, of));
     match newest {
         Some(next) if next.is_active() && next.node.is_none() => {
             let why = next.explanation.clone().unwrap_or_default();
@@ -106,7 +106,7 @@ fn waits_for(state: &State, replica: &Replica) -> (String, String) {
             }
             (Some(budget), _) => (
                 budget,
-                format!("see 'gantry explain {}/{}'", service.namespace, service.name),
+                format!("see `gantry explain {}/{}`", service.namespace, service.name),
             ),
             (None, Slot::Index(_)) => ("waiting for its successor".to_string(), hint(replica)),
             (None, Slot::Node(node)) if global::is_still_draining(state, node) => (

@@ -81,7 +81,7 @@ pub fn explain_recent_restart(state: &State, service: ServiceId, now: Timestamp)
     let exit = auxiliary_exit(replica).or_else(|| last_exit(replica))?;
     let option = container.map(|container| format!(" --container {}", container.name));
     let hint = format!(
-        "see 'gantry logs {}/{name}{}'",
+        "see `gantry logs {}/{name}{}`",
         replica.namespace,
         option.unwrap_or_default()
     );
@@ -105,7 +105,7 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
     if service.suspension == Some(Suspension::Stopped) && !service.deleting {
         let namespace = &service.namespace;
         let name = &service.name;
-        diagnosis.hint = format!("start it with 'gantry compose -p {namespace} start {name}'");
+        diagnosis.hint = format!("start it with `gantry compose -p {namespace} start {name}`");
         return diagnosis;
     }
     let qualified = format!("{}/{}", service.namespace, service.name);
@@ -128,7 +128,7 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
         if degraded.reason == ConditionReason::OutOfMemory {
             diagnosis.hint = "raise the memory limit".to_string();
         } else if degraded.reason == ConditionReason::ContainerFailed {
-            diagnosis.hint = format!("see 'gantry compose -p {} logs'", service.namespace);
+            diagnosis.hint = format!("see `gantry compose -p {} logs`", service.namespace);
         }
     }
     diagnosis.reasons.extend(still_serving(state, service, progress.failed));
@@ -140,12 +140,12 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
                         .reasons
                         .push(format!("rollout to revision {} is paused", rollout.to));
                 }
-                let back = format!("roll back with 'gantry service abort {qualified}'");
-                let resume = format!("'gantry service resume {qualified}'");
+                let back = format!("roll back with `gantry service abort {qualified}`");
+                let resume = format!("`gantry service resume {qualified}`");
                 diagnosis.hint = match (rollout.paused_by_user, depends::is_migration(state, service)) {
                     (true, true) => format!("continue with {resume}"),
                     (true, false) => format!("continue with {resume}, or {back}"),
-                    (false, true) => format!("see 'gantry logs {qualified}', fix the cause and apply again"),
+                    (false, true) => format!("see `gantry logs {qualified}`, fix the cause and apply again"),
                     (false, false) => format!(
                         "inspect the failed replicas, then apply a corrected manifest, or {back}, or ignore the failure with {resume}"
                     ),
@@ -169,7 +169,7 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
     if let Some(stage) = strategy::awaiting_promotion(service) {
         diagnosis.reasons.push(stage);
         diagnosis.hint = format!(
-            "continue with 'gantry service promote {qualified}', or roll back with 'gantry service abort {qualified}'"
+            "continue with `gantry service promote {qualified}`, or roll back with `gantry service abort {qualified}`"
         );
     }
     if let Some(gate) = depends::gate(state, service) {
@@ -184,7 +184,7 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
         diagnosis.reasons.push(format!("{name} was stopped by a user"));
         if diagnosis.hint.is_empty() {
             diagnosis.hint = format!(
-                "start it with 'gantry compose -p {} start {}'",
+                "start it with `gantry compose -p {} start {}`",
                 service.namespace, service.name
             );
         }
@@ -306,7 +306,7 @@ fn blocked_by_node(state: &State, replica: &Replica) -> Option<(String, String)>
         let volume = record.keys.iter().find_map(|key| state.volume(key));
         let hint = volume.filter(|_| record.phase == MovePhase::Standby).map(|volume| {
             format!(
-                "run 'gantry volume promote {}'; to start without the data, remove x-gantry.standby from the volume",
+                "run `gantry volume promote {}`; to start without the data, remove x-gantry.standby from the volume",
                 crate::copies::argument(volume)
             )
         });
@@ -545,7 +545,7 @@ fn hint(state: &State, replica: &Replica) -> String {
         Phase::Rejected => "check the image and mounts; the replica is retried automatically".to_string(),
         Phase::Running if replica.observed.is_paused() => {
             let name = display_name(state, replica);
-            format!("let it continue with 'gantry unpause {}/{name}'", replica.namespace)
+            format!("let it continue with `gantry unpause {}/{name}`", replica.namespace)
         }
         Phase::Running | Phase::Failed if oom => "raise the memory limit".to_string(),
         Phase::Failed => logs_hint(state, replica),
@@ -585,7 +585,7 @@ fn logs_hint(state: &State, replica: &Replica) -> String {
         awaited.min_by_key(|container| (container.last_exit.is_none(), container.last_exit.map(|exit| exit.at)));
     let option = cause.map(|container| format!(" --container {}", container.name));
     format!(
-        "see 'gantry logs {}/{}{}'",
+        "see `gantry logs {}/{}{}`",
         replica.namespace,
         display_name(state, replica),
         option.unwrap_or_default()

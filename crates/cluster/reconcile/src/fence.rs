@@ -239,7 +239,7 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Strin
     if !waits || node.status == NodeStatus::Ready || !replica.holds_resources() {
         return None;
     }
-    let hint = format!("if the machine is permanently off, run 'gantry node rm {}'", node.name);
+    let hint = format!("if the machine is permanently off, run `gantry node rm {}`", node.name);
     let Some(wait) = wait(state, node, replica) else {
         let reason = format!(
             "it is exclusive and may still be running: node {} does not stop it when disconnected",

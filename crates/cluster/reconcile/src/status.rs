@@ -192,7 +192,7 @@ impl Assessor<'_> {
         if is_active && strategy::awaiting_promotion(service).is_some() {
             let name = format!("{}/{}", service.namespace, service.name);
             text.push_str(&format!(
-                ", waiting for 'gantry service promote {name}' or 'gantry service abort {name}'"
+                ", waiting for `gantry service promote {name}` or `gantry service abort {name}`"
             ));
         }
         match verdict {

@@ -37,7 +37,7 @@ pub(crate) fn gate(state: &State, service: &Service) -> Option<Explanation> {
     state.replicas_of(service.id).any(Replica::is_endpoint).then(|| {
         let summary = format!("waiting for the job {}, which uses it, to finish", job.name);
         let hint = format!(
-            "to interrupt the job, run 'gantry compose -p {} stop {}'",
+            "to interrupt the job, run `gantry compose -p {} stop {}`",
             job.namespace, job.name
         );
         Explanation::new(WaitReason::Service(Blocker::Pending), summary, hint)

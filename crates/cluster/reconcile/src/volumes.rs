@@ -536,7 +536,7 @@ pub(crate) fn await_confirmation(
             "node {node} reports volume {name}, which no replica has created, and would receive the secrets"
         ),
         hint: format!(
-            "if that is your data, run '{} --node {node}'; otherwise 'gantry volume rm {name} --node {node}', or remove the node",
+            "if that is your data, run `{} --node {node}`; otherwise `gantry volume rm {name} --node {node}`, or remove the node",
             copies::list_command(&record)
         ),
         ..Explanation::default()
@@ -591,7 +591,7 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Strin
         return Some((
             format!("waiting for node {name}, which {status}: pinned by {what}"),
             format!(
-                "start node {name} again; {failover}to discard the data, 'gantry node rm --abandon-volumes {name}'"
+                "start node {name} again; {failover}to discard the data, `gantry node rm --abandon-volumes {name}`"
             ),
         ));
     }
@@ -599,7 +599,7 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Strin
     match node.availability {
         Availability::Drain => Some((
             format!("stays on node {name}, which is drained: pinned by {what}"),
-            format!("updates of pinned replicas wait for 'gantry node activate {name}'; {remedy}"),
+            format!("updates of pinned replicas wait for `gantry node activate {name}`; {remedy}"),
         )),
         Availability::Active | Availability::Pause => {
             let reason = may_stay(node, spec, state.isolation(&replica.namespace)).err()?;
@@ -632,7 +632,7 @@ fn failover_hint(state: &State, replica: &Replica) -> Option<String> {
             continue;
         };
         return Some(format!(
-            "if it is off, 'gantry volume {command} --force {}' continues from a copy; ",
+            "if it is off, `gantry volume {command} --force {}` continues from a copy; ",
             copies::argument(record)
         ));
     }

@@ -64,7 +64,7 @@ impl SchedulerCache {
         }
         if groups.is_empty() {
             let summary = "no suitable node: the cluster has no nodes";
-            return Explanation::new(WaitReason::Unschedulable, summary, "join a node with 'gantry agent'");
+            return Explanation::new(WaitReason::Unschedulable, summary, "join a node with `gantry agent`");
         }
         groups.sort_by_key(|group| std::cmp::Reverse(group.count));
         let parts: Vec<String> = groups.iter().map(|group| summarise(group, ctx)).collect();
@@ -155,7 +155,7 @@ pub fn explain_removed_directory(spec: &ServiceSpec, is_member: impl Fn(NodeId) 
     let (source, node) = spec.project_directories().find(|(_, node)| !is_member(*node))?;
     Some(Explanation {
         summary: format!("the project directory {source} was on node {node}, which was removed from the cluster"),
-        hint: "to start without that data, run 'gantry delete' on the project and apply it again".to_string(),
+        hint: "to start without that data, run `gantry delete` on the project and apply it again".to_string(),
         ..Explanation::default()
     })
 }
@@ -181,14 +181,14 @@ fn explain_pinned(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> Expl
     };
     let filter_hint = match filter_failure {
         FilterFailure::Down => {
-            format!("start node {name} again; to discard the data, 'gantry node rm --abandon-volumes {name}'")
+            format!("start node {name} again; to discard the data, `gantry node rm --abandon-volumes {name}`")
         }
         FilterFailure::ShuttingDown => format!("wait for {name} to reboot, or start it once it is off"),
-        FilterFailure::Paused | FilterFailure::Drained => format!("run 'gantry node activate {name}'"),
+        FilterFailure::Paused | FilterFailure::Drained => format!("run `gantry node activate {name}`"),
         FilterFailure::DiskUnwritable | FilterFailure::NetworkUnavailable => {
-            format!("run 'gantry explain {name}' for the cause")
+            format!("run `gantry explain {name}` for the cause")
         }
-        _ => format!("free up resources on {name}, relax the service's placement rules, or use 'gantry volume move'"),
+        _ => format!("free up resources on {name}, relax the service's placement rules, or use `gantry volume move`"),
     };
     Explanation {
         summary: format!("waiting for node {name}{reason}: pinned by {what}"),
@@ -434,18 +434,18 @@ fn group_hint(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> String {
             memory - *free
         ),
         FilterFailure::Paused | FilterFailure::Drained => {
-            format!("activate {name} with 'gantry node activate {name}', or add a node")
+            format!("activate {name} with `gantry node activate {name}`, or add a node")
         }
         FilterFailure::Static(StaticFilterFailure::NotGiven) => {
             let namespace = &ctx.request.namespace;
-            format!("ask a cluster admin to run 'gantry namespace update {namespace} --add-node {name}'")
+            format!("ask a cluster admin to run `gantry namespace update {namespace} --add-node {name}`")
         }
         FilterFailure::MemoryPressure => format!("free memory on {name}, or add a node"),
         FilterFailure::PidPressure => format!("stop processes on {name}, or add a node"),
-        FilterFailure::NetworkUnavailable => format!("run 'gantry doctor' to find the fault on {name}, or add a node"),
-        FilterFailure::DiskUnwritable => format!("run 'gantry explain {name}' for the cause, or add a node"),
+        FilterFailure::NetworkUnavailable => format!("run `gantry doctor` to find the fault on {name}, or add a node"),
+        FilterFailure::DiskUnwritable => format!("run `gantry explain {name}` for the cause, or add a node"),
         FilterFailure::DiskPressure => {
-            format!("free disk space on {name} (see 'gantry system df --node {name}'), or add a node")
+            format!("free disk space on {name} (see `gantry system df --node {name}`), or add a node")
         }
         _ => filter_hint(filter_failure.filter()).to_string(),
     }
@@ -454,7 +454,7 @@ fn group_hint(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> String {
 fn filter_hint(filter: Filter) -> &'static str {
     match filter {
         Filter::Ready => "restart the agent on that node, or add a node",
-        Filter::Constraint => "label a node with 'gantry node update --label-add', or change the constraint",
+        Filter::Constraint => "label a node with `gantry node update --label-add`, or change the constraint",
         Filter::Taint => "tolerate the taint in x-gantry.placement.tolerations, or remove its label from a node",
         Filter::Platform => "use an image for this platform, or add a node that runs it",
         Filter::Device => {

@@ -27,13 +27,13 @@ pub(crate) fn explanation(why: &Explanation) -> String {
         }
         Some(WaitReason::Pinned { node, data }) => {
             let hint = match filter {
-                Some(Filter::Availability) => format!("run 'kubectl uncordon {node}'"),
+                Some(Filter::Availability) => format!("run `kubectl uncordon {node}`"),
                 Some(Filter::Isolation) => {
                     format!("ask a cluster admin to give {node} to the namespace, or to move the volume")
                 }
                 Some(Filter::Ready) => format!("start node {node} again"),
                 Some(Filter::DiskUnwritable | Filter::NetworkUnavailable) => {
-                    format!("run 'kubectl describe node {node}' for the cause")
+                    format!("run `kubectl describe node {node}` for the cause")
                 }
                 _ => format!("free up resources on {node}, or relax the pod's placement rules"),
             };
@@ -71,9 +71,9 @@ fn rejection(rejection: &NodeRejection) -> String {
 /// Returns the hint for a filter, unless the native one applies.
 const fn scheduling_hint(filter: Filter) -> Option<&'static str> {
     Some(match filter {
-        Filter::Availability => "run 'kubectl uncordon NODE', or add a node",
+        Filter::Availability => "run `kubectl uncordon NODE`, or add a node",
         Filter::Constraint => {
-            "label a node with 'kubectl label node', or change nodeName, nodeSelector or nodeAffinity"
+            "label a node with `kubectl label node`, or change nodeName, nodeSelector or nodeAffinity"
         }
         Filter::Taint => "add a toleration, or remove the taint from a node",
         Filter::ServiceAffinity => "change podAffinity or podAntiAffinity, or add a node",

@@ -37,7 +37,7 @@ pub fn control_cron(
     let Some(cron) = &service.spec.cron else {
         return Err(
             ApiError::about(ErrorCode::Invalid, service.reference(), "is not a cron job")
-                .hint("cron jobs have x-gantry.cron in their manifest: see 'gantry cron ls'"),
+                .hint("cron jobs have x-gantry.cron in their manifest: see `gantry cron ls`"),
         );
     };
     let mut builder = TransactionBuilder::new(state, env);

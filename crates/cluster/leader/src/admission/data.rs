@@ -124,7 +124,7 @@ pub(super) fn resolve_one(
         return stored.map(version).ok_or_else(|| {
             let error = ApiError::not_found(key.to_string(), "is external and does not exist in the cluster");
             error.hint(format!(
-                "create it with 'gantry {} create {name} FILE -n {namespace}'",
+                "create it with `gantry {} create {name} FILE -n {namespace}`",
                 kind_name(kind)
             ))
         });

@@ -29,7 +29,7 @@ fn check_networks(state: &State, application: &Application) -> Result<(), ApiErr
         if attached.contains(resolved) && resolved != gantry_model::cluster_network::POD_NETWORK && !is_known() {
             let error = ApiError::not_found(format!("network {resolved}"), "is declared external but does not exist");
             return Err(error.hint(format!(
-                "create it with 'gantry network create {resolved}', or remove 'external'"
+                "create it with `gantry network create {resolved}`, or remove 'external'"
             )));
         }
     }
@@ -80,7 +80,7 @@ fn check_volumes(state: &State, application: &Application) -> Result<(), ApiErro
                 "is declared external but does not exist on any node",
             );
             return Err(error.hint(format!(
-                "create it with 'gantry volume create {resolved} --node NODE', or remove 'external'"
+                "create it with `gantry volume create {resolved} --node NODE`, or remove 'external'"
             )));
         }
     }

@@ -39,7 +39,7 @@ pub fn rollout_action(
     let open = |rollout: &&Rollout| matches!(rollout.state, RolloutState::Running | RolloutState::Paused);
     let rollout = service.rollout.as_deref().filter(open).ok_or_else(|| {
         ApiError::about(ErrorCode::Conflict, service.reference(), "has no rollout in progress").hint(
-            "list rollouts with 'gantry service ls', or return to an earlier revision with 'gantry service rollback'",
+            "list rollouts with `gantry service ls`, or return to an earlier revision with `gantry service rollback`",
         )
     })?;
     let mut updated = rollout.clone();
@@ -62,7 +62,7 @@ fn abort(state: &State, env: &dyn Env, service: &Service, rollout: &Rollout) -> 
     if rollout.kind == RolloutKind::Rollback || rollout.from == rollout.to || rollout.from == 0 {
         return Err(
             ApiError::about(ErrorCode::Conflict, service.reference(), "is already rolling back")
-                .hint("specify a revision: 'gantry service rollback --to REVISION'"),
+                .hint("specify a revision: `gantry service rollback --to REVISION`"),
         );
     }
     rollback(state, env, service, rollout.from)
@@ -123,7 +123,7 @@ fn promote(service: &Service, rollout: &mut Rollout, all: bool) -> Result<(Event
     if rollout.state == RolloutState::Paused {
         return Err(
             ApiError::about(ErrorCode::Conflict, service.reference(), "its rollout is paused").hint(format!(
-                "resume it first: 'gantry service resume {}/{}'",
+                "resume it first: `gantry service resume {}/{}`",
                 service.namespace, service.name
             )),
         );

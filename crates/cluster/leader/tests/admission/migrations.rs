@@ -62,7 +62,7 @@ fn hint_does_not_recommend_a_rollback() {
     let diagnosis = explain(&cluster.state, Target::Service(cluster.service("migrate").id)).expect("it exists");
     assert_eq!(
         diagnosis.hint,
-        "see 'gantry logs shop/migrate', fix the cause and apply again"
+        "see `gantry logs shop/migrate`, fix the cause and apply again"
     );
 }
 

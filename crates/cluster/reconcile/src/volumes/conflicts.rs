@@ -271,7 +271,7 @@ fn location_hint(state: &State, movable: Option<&VolumeClaim>) -> String {
         None => "first start a service with that volume on its node, and then",
     };
     format!(
-        "to take the data along, {first} run 'gantry volume move {} NODE'; {without_data}",
+        "to take the data along, {first} run `gantry volume move {} NODE`; {without_data}",
         named.name
     )
 }

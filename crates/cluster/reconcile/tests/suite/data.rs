@@ -755,6 +755,6 @@ fn project_directory_on_a_removed_node_is_explained_without_its_constraint() {
         let reason = format!("./data was on node {node}, which was removed");
         let lines = why.reasons.iter().chain([&why.summary]);
         assert_eq!(lines.filter(|line| line.contains(&reason)).count(), 1, "{why:?}");
-        assert!(why.hint.contains("'gantry delete'"), "{why:?}");
+        assert!(why.hint.contains("`gantry delete`"), "{why:?}");
     }
 }

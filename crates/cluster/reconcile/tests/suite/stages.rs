@@ -394,7 +394,7 @@ fn paused_rollout_stops_and_resumed_rollout_continues() {
     });
     world.rounds(60);
     assert!(new_endpoints(&world, id) <= before + 1);
-    assert!(hint(&world, id).starts_with("continue with 'gantry service resume"));
+    assert!(hint(&world, id).starts_with("continue with `gantry service resume"));
     assert_eq!(world.endpoints(id).len(), 4);
     let now = world.now;
     edit_rollout(&mut world, id, |rollout| rollout.resume(now, |_| None));

@@ -260,7 +260,7 @@ fn hint_suggests_activating_the_only_allowed_node() {
     let decisions = cache_of(vec![node(1), node(2), drained, other]).place(&[request(1, 9, &pinned)], NOW);
     let why = decisions[0].result.as_ref().expect_err("its node is drained");
     assert!(why.summary.ends_with("1 node is drained"), "{why}");
-    assert_eq!(why.hint, "activate n3 with 'gantry node activate n3', or add a node");
+    assert_eq!(why.hint, "activate n3 with `gantry node activate n3`, or add a node");
 }
 
 #[test]
@@ -395,7 +395,7 @@ fn the_hint_for_a_pinned_replica_leads_to_the_fault_of_its_node() {
         pinned.volumes.nodes = Some(vec![NodeId(1)]);
         let decisions = cache.place(&[pinned], NOW);
         let why = decisions[0].result.as_ref().expect_err("its node takes no replicas");
-        assert!(why.hint.starts_with("run 'gantry explain "), "{why}");
+        assert!(why.hint.starts_with("run `gantry explain "), "{why}");
     }
 }
 

@@ -157,7 +157,7 @@ fn join_service(service: &mut ParsedService, other: Name, kind: JoinKind, site: 
 }
 
 fn join_standalone(service: &mut ParsedService, name: String, (kind, site): (JoinKind, &Site), sink: &Sink) {
-    let help = format!("start it with 'gantry run --name {name}', and add a placement constraint for its node");
+    let help = format!("start it with `gantry run --name {name}`, and add a placement constraint for its node");
     let message = format!("container '{name}' is no service of this project, so it must exist on the replica's node");
     sink.warn(site, message, Some(help));
     let join = Join {

@@ -25,7 +25,7 @@ pub(crate) fn logging(at: &Cursor<'_>) -> Option<LogLimits> {
             return Some(log);
         }
         at.warn_key(format!(
-            "driver '{name}' has no effect: logs are stored on the node and read with 'gantry logs'"
+            "driver '{name}' has no effect: logs are stored on the node and read with `gantry logs`"
         ));
         return None;
     }

@@ -54,7 +54,7 @@ pub(crate) fn merge_into_hosts(services: &mut Vec<ParsedService>, sink: &Sink) {
                 "remove its mode and replica count",
             );
         }
-        let help = format!("view its logs with 'gantry logs {host} --container {}'", colocated.name);
+        let help = format!("view its logs with `gantry logs {host} --container {}`", colocated.name);
         let mut message = format!(
             "service '{}' runs as a container in each replica of '{host}'",
             colocated.name

@@ -180,7 +180,7 @@ fn service_sharing_a_network_becomes_a_colocated_container() {
         lines,
         [
             "warning 6:19 services.app.network_mode: service 'app' runs as a container in each replica of 'vpn' \
-             (view its logs with 'gantry logs vpn --container app')"
+             (view its logs with `gantry logs vpn --container app`)"
         ]
     );
     assert!(

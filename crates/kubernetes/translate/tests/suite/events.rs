@@ -141,7 +141,7 @@ fn a_pod_without_a_node_has_hints_about_its_own_fields() {
         (
             "unschedulable: true",
             "",
-            "0/1 nodes are available: 1 node(s) were unschedulable. (run 'kubectl uncordon",
+            "0/1 nodes are available: 1 node(s) were unschedulable. (run `kubectl uncordon",
         ),
         ("taints: [{key: gpu, effect: NoSchedule}]", "", "add a toleration"),
         ("", apart, "change podAffinity"),

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::NodeId;
 use gantry_model::object::{Node, NodeCondition, NodeStatus, Service};
 use gantry_model::spec::Mode;
+use gantry_model::{Hint, NodeId, Remedy, hint};
+use gantry_proto::Convert;
 use gantry_proto::api::ExplainReply;
 use gantry_state::State;
 
@@ -51,7 +52,7 @@ pub fn add_for_service(reply: &mut ExplainReply, state: &State, service: &Servic
     failing.sort_unstable();
     // The cause is left out, because it may name the objects of other namespaces.
     if let Some(first) = failing.first() {
-        let hint = format!("run `gantry explain {first}` for the cause");
+        let hint = hint!("run {} for the cause", Remedy::ExplainNode((*first).to_string()));
         add(reply, &failing, "an operation keeps failing", hint);
     }
 }
@@ -62,7 +63,7 @@ fn has_failing_operation(node: &Node) -> bool {
 }
 
 /// Adds a reason that concerns the named nodes, and its hint unless the reply has one.
-fn add(reply: &mut ExplainReply, names: &[&str], reason: &str, hint: String) {
+fn add(reply: &mut ExplainReply, names: &[&str], reason: &str, hint: Hint) {
     let named = names[..names.len().min(NODES_NAMED_MAX)].join(", ");
     let nodes = match names.len() {
         1 => format!("node {named}"),
@@ -71,8 +72,13 @@ fn add(reply: &mut ExplainReply, names: &[&str], reason: &str, hint: String) {
     };
     reply.reasons.push(format!("{nodes}: {reason}"));
     if reply.hint.is_empty() {
-        reply.hint = hint;
+        set_hint(reply, hint);
     }
+}
+
+fn set_hint(reply: &mut ExplainReply, hint: Hint) {
+    reply.hint = hint.text;
+    reply.remedies = hint.remedies.to_proto();
 }
 
 /// Puts the node's conditions before the other reasons, and the remedy of the first in place of the hint.
@@ -80,7 +86,7 @@ pub fn add_for_node(reply: &mut ExplainReply, node: &Node) {
     let conditions = &node.facts.conditions;
     reply.reasons.splice(..0, conditions.iter().map(describe));
     if let Some(first) = conditions.first() {
-        reply.hint = hint(first, &node.name);
+        set_hint(reply, hint(first, &node.name));
     }
 }
 
@@ -102,23 +108,24 @@ pub fn describe(condition: &NodeCondition) -> String {
 }
 
 /// Returns the remedy for a condition of the named node.
-pub fn hint(condition: &NodeCondition, node: &str) -> String {
+pub fn hint(condition: &NodeCondition, node: &str) -> Hint {
     match condition {
-        NodeCondition::ShuttingDown => format!("wait for {node} to reboot, or start it once it is off"),
-        NodeCondition::ShutDown => format!("start {node} again; if it is off for good, run `gantry node rm {node}`"),
-        NodeCondition::DiskPressure => format!("free disk space on {node} (see `gantry system df --node {node}`)"),
-        NodeCondition::MemoryPressure => format!("free memory on {node}, or set memory reservations and limits"),
-        NodeCondition::PidPressure => format!("stop processes on {node}, or set pids_limit"),
-        NodeCondition::NetworkUnavailable => format!("run `gantry doctor` to find the fault on {node}"),
+        NodeCondition::ShuttingDown => hint!("wait for {node} to reboot, or start it once it is off"),
+        NodeCondition::ShutDown => hint!(
+            "start {node} again; if it is off for good, run {}",
+            Remedy::remove_node(node)
+        ),
+        NodeCondition::DiskPressure => hint!("free disk space on {node} (see `gantry system df --node {node}`)"),
+        NodeCondition::MemoryPressure => hint!("free memory on {node}, or set memory reservations and limits"),
+        NodeCondition::PidPressure => hint!("stop processes on {node}, or set pids_limit"),
+        NodeCondition::NetworkUnavailable => hint!("run {} to find the fault on {node}", Remedy::Doctor),
         NodeCondition::DiskUnwritable(_) => {
-            format!(
-                "check the disk and the file system on {node} (see 'dmesg' and 'df'); the node recovers when they do"
-            )
+            hint!("check the disk and the file system on {node} (see 'dmesg' and 'df'); the node recovers when they do")
         }
-        NodeCondition::OperationFailing(fault) => format!("on {node}, {}", fault.remedy),
+        NodeCondition::OperationFailing(fault) => hint!("on {node}, {}", fault.remedy.as_str()),
         NodeCondition::PortInUse(conflict) if conflict.service.is_none() => {
-            format!("stop the program on {node}, or start its agent with another --ingress-http or --ingress-https")
+            hint!("stop the program on {node}, or start its agent with another --ingress-http or --ingress-https")
         }
-        NodeCondition::PortInUse(_) => format!("publish another port, or stop the program on {node}"),
+        NodeCondition::PortInUse(_) => hint!("publish another port, or stop the program on {node}"),
     }
 }

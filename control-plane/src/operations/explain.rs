@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use gantry_leader::dispatch::{EndpointStatus, Overlaps};
 use gantry_leader::tasks::certificate;
+use gantry_model::explain::Explanation;
 use gantry_model::explain::Filter;
 use gantry_model::object::{Availability, ConditionKind, Node, NodeStatus, Replica, Rollout, Service, Slot};
 use gantry_model::phase::Desired;
@@ -119,7 +120,8 @@ fn explain_in(context: &Context, state: &State, request: &ExplainRequest) -> Res
         replica_reason: explanation
             .replica_reason
             .map(|(replicas, reason)| ReplicaReason { replicas, reason }),
-        hint,
+        hint: hint.text,
+        remedies: hint.remedies.to_proto(),
         replicas: replicas.map(Convert::to_proto).collect(),
         ..ExplainReply::default()
     };
@@ -281,6 +283,7 @@ fn explain_drain(state: &State, node: &Node, now: Timestamp) -> ExplainReply {
     let count =
         |stays| u32::try_from(volumes.iter().filter(|volume| volume.stays == stays).count()).unwrap_or(u32::MAX);
     let with_hint = left.iter().find(|remaining| !remaining.hint.is_empty());
+    let hint = with_hint.map(|remaining| remaining.hint.clone()).unwrap_or_default();
     // A drain is complete when only pinned replicas are left.
     let leaving = left.iter().filter(|remaining| !remaining.stays);
     let replicas = leaving.filter_map(|remaining| state.replica(remaining.replica));
@@ -288,7 +291,8 @@ fn explain_drain(state: &State, node: &Node, now: Timestamp) -> ExplainReply {
         object: format!("node {}", node.name),
         summary: format!("{}, {}: {summary}", node.status, node.availability),
         replicas: replicas.map(Convert::to_proto).collect(),
-        hint: with_hint.map(|remaining| remaining.hint.clone()).unwrap_or_default(),
+        hint: hint.text,
+        remedies: hint.remedies.to_proto(),
         moving_volumes: count(false),
         staying_volumes: count(true),
         reasons: left
@@ -331,11 +335,13 @@ fn explain_replicas_on(context: &Context, state: &State, node: &Node) -> Explain
         }
     };
     let stuck = impacts.iter().find_map(|impact| impact.why.as_ref());
+    let hint = stuck.map(Explanation::to_hint).unwrap_or_default();
     ExplainReply {
         object: format!("node {}", node.name),
         summary: format!("{}, {}: {summary}", node.status, node.availability),
         reasons: impacts.iter().map(|impact| describe_impact(state, impact)).collect(),
-        hint: stuck.map(|why| why.hint.clone()).unwrap_or_default(),
+        hint: hint.text,
+        remedies: hint.remedies.to_proto(),
         ..ExplainReply::default()
     }
 }

@@ -19,6 +19,7 @@ use gantry_model::Timestamp;
 use gantry_model::assignment::{Assignment, AssignmentKey};
 use gantry_model::object::{Node, NodeStatus, Replica, Service};
 use gantry_model::phase::Phase;
+use gantry_proto::Convert;
 use gantry_proto::api::diagnostics_client::DiagnosticsClient;
 use gantry_proto::api::diagnostics_server::Diagnostics;
 use gantry_proto::api::{
@@ -294,7 +295,8 @@ fn volume_findings(state: &State) -> Vec<VolumeFinding> {
     let encoded = findings.into_iter().take(WORKLOADS_MAX).map(|finding| VolumeFinding {
         object: finding.object,
         reason: finding.reason,
-        remedy: finding.remedy,
+        remedy: finding.remedy.text,
+        remedies: finding.remedy.remedies.to_proto(),
         is_blocking: finding.is_blocking,
     });
     encoded.collect()

@@ -131,7 +131,7 @@ fn nodes(state: &State, now: Timestamp) -> Findings {
         let pressure = NodeCondition::DiskPressure;
         if node.facts.conditions.contains(&pressure) {
             let reason = conditions::describe(&pressure);
-            let remedy = conditions::hint(&pressure, name);
+            let remedy = conditions::hint(&pressure, name).text;
             findings
                 .alerts
                 .push(Alert::new(AlertKind::DiskFull, &object(), &reason, &remedy, now));

@@ -82,6 +82,7 @@ impl Command {
 mod tests {
     use clap::CommandFactory;
     use gantry_cli_library::output::Format;
+    use gantry_model::{Remedy, RemedyTarget};
 
     use super::*;
 
@@ -134,5 +135,60 @@ mod tests {
         let cli = Cli::try_parse_from(["gantry", "ps", "web", "-n", "shop", "-o", "json"]).expect("valid");
         assert_eq!(cli.global.namespace(), "shop");
         assert_eq!(cli.global.output, Format::Json);
+    }
+
+    /// Returns a sample of the next kind of remedy. A new kind does not compile until it has a place in this chain.
+    fn next_remedy(previous: &Remedy, has_options: bool) -> Option<Remedy> {
+        let service = RemedyTarget::new("shop", "web");
+        let volume = RemedyTarget::new("shop", "shop_data");
+        let replica = has_options.then(|| "web.1".to_string());
+        let container = has_options.then(|| "proxy".to_string());
+        let node = "alpha".to_string();
+        Some(match previous {
+            Remedy::Doctor => Remedy::Events,
+            Remedy::Events => Remedy::Logs {
+                service,
+                replica,
+                container,
+            },
+            Remedy::Logs { .. } => Remedy::ProjectLogs(service.namespace),
+            Remedy::ProjectLogs(_) => Remedy::Explain { service, replica },
+            Remedy::Explain { .. } => Remedy::ExplainNode(node),
+            Remedy::ExplainNode(_) => Remedy::StartService(service),
+            Remedy::StartService(_) => Remedy::StopService(service),
+            Remedy::StopService(_) => Remedy::AbortRollout(service),
+            Remedy::AbortRollout(_) => Remedy::ResumeRollout(service),
+            Remedy::ResumeRollout(_) => Remedy::PromoteRollout(service),
+            Remedy::PromoteRollout(_) => Remedy::BackUpVolume {
+                volume,
+                is_new: has_options,
+            },
+            Remedy::BackUpVolume { .. } => Remedy::RestoreVolume {
+                volume,
+                force: has_options,
+            },
+            Remedy::RestoreVolume { .. } => Remedy::PromoteVolume {
+                volume,
+                force: has_options,
+            },
+            Remedy::PromoteVolume { .. } => Remedy::UndeleteVolume,
+            Remedy::UndeleteVolume => Remedy::ActivateNode(node),
+            Remedy::ActivateNode(_) => Remedy::RemoveNode {
+                node,
+                abandon_volumes: has_options,
+            },
+            Remedy::RemoveNode { .. } => Remedy::RemoveServer(gantry_model::ServerId(1).to_string()),
+            Remedy::RemoveServer(_) => return None,
+        })
+    }
+
+    #[test]
+    fn the_command_of_every_remedy_parses() {
+        for has_options in [false, true] {
+            for remedy in std::iter::successors(Some(Remedy::Doctor), |previous| next_remedy(previous, has_options)) {
+                let command = remedy.command();
+                Cli::try_parse_from(command.split(' ')).expect(&command);
+            }
+        }
     }
 }

@@ -29,7 +29,7 @@ use gantry_model::object::{Node, Replica, VolumeFault, VolumeRecord};
 use gantry_model::spec::{LocalKind, is_anonymous_volume};
 use gantry_model::volume_copy::{CopyKind, Lineage, RetiredName, VolumeCopy};
 use gantry_model::volume_move::{MovePhase, ReplacedCopy};
-use gantry_model::{ByteSize, NodeId, Timestamp};
+use gantry_model::{ByteSize, Hint, NodeId, Remedy, RemedyTarget, Timestamp, hint};
 use gantry_state::{Key, Precondition, State};
 
 /// Maximum number of copies that a message names.
@@ -492,14 +492,22 @@ pub fn explain_fault(state: &State, record: &VolumeRecord) -> Option<Explanation
     let mut choices = Vec::new();
     let standby = state.standby_of(&record.key);
     if standby.is_some_and(|standby| state.standby_taken_at(standby).is_some()) {
-        choices.push(format!("`gantry volume promote {volume}` to use the standby copy"));
+        let promote = Remedy::PromoteVolume {
+            volume: volume.clone(),
+            force: false,
+        };
+        choices.push(hint!("{} to use the standby copy", promote));
     }
-    choices.extend(adopt_other_copy(state, record));
+    choices.extend(adopt_other_copy(state, record).map(Hint::from));
     if state.backup_policy(record).is_some() {
-        choices.push(format!("`gantry volume restore {volume}` to use the latest snapshot"));
+        let restore = Remedy::RestoreVolume {
+            volume: volume.clone(),
+            force: false,
+        };
+        choices.push(hint!("{} to use the latest snapshot", restore));
     }
     let is_per_node = record.kind != LocalKind::Anonymous && record.key != record.name;
-    choices.push(match fault {
+    let last_resort = match fault {
         VolumeFault::Missing if is_per_node => {
             format!("`gantry volume rm {} --node {node}` to start empty", record.name)
         }
@@ -507,15 +515,14 @@ pub fn explain_fault(state: &State, record: &VolumeRecord) -> Option<Explanation
         VolumeFault::Outdated => {
             format!("`gantry volume adopt {volume} --node {node}` to accept the data that is there")
         }
-    });
-    Some(Explanation {
-        summary: fault.describe(&node),
-        hint: format!(
-            "mount the disk with its latest data on node {node}, and the replicas start by themselves; if that data is gone, run {}",
-            choices.join(", or ")
-        ),
-        ..Explanation::default()
-    })
+    };
+    choices.push(last_resort.into());
+    let hint = hint!(
+        "mount the disk with its latest data on node {node}, and the replicas start by themselves; \
+         if that data is gone, run {}",
+        Hint::join(choices, ", or ")
+    );
+    Some(Explanation::without_reason(fault.describe(&node), hint))
 }
 
 /// Returns the remedy that uses the newest other copy of a volume, if a node has reported one.
@@ -592,8 +599,8 @@ pub fn list_command(record: &VolumeRecord) -> String {
 }
 
 /// Returns the argument by which a command finds the record, also in the directory of another project.
-pub(crate) fn argument(record: &VolumeRecord) -> String {
-    format!("{}/{}", record.user.namespace, record.key.trim_end_matches('.'))
+pub(crate) fn argument(record: &VolumeRecord) -> RemedyTarget {
+    RemedyTarget::new(record.user.namespace.as_str(), record.key.trim_end_matches('.'))
 }
 
 /// Returns what a placement on undisputed volumes depends on: that no node makes its first report, or joins, before it is committed.

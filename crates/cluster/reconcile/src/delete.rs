@@ -4,7 +4,7 @@ use gantry_model::event::EventKind;
 use gantry_model::object::{NodeStatus, Replica, Service, StopCause, StopReason};
 use gantry_model::phase::Desired;
 use gantry_model::resource::Kind;
-use gantry_model::{DurationMs, ObjectRef};
+use gantry_model::{DurationMs, Hint, ObjectRef, Remedy, hint};
 use gantry_state::{Key, NewEvent, Op, State};
 
 use crate::builder::{Disposition, PlanBuilder};
@@ -106,13 +106,13 @@ pub(crate) fn waiting_for(state: &State, service: &Service) -> Option<String> {
 
 /// Describes the finalizers or the unreachable node that the deletion of a service waits for, and a hint.
 #[must_use]
-pub fn deletion_blocker(state: &State, service: &Service) -> Option<(String, String)> {
+pub fn deletion_blocker(state: &State, service: &Service) -> Option<(String, Hint)> {
     let finalizers = &service.metadata.finalizers;
     if service.deleting && !finalizers.is_empty() {
         let hint = "wait for the controller that set them, or remove them from the service's metadata";
         return Some((
             format!("waiting for finalizers: {}", finalizers.join(", ")),
-            hint.to_string(),
+            hint.into(),
         ));
     }
     let mut replicas = state.replicas_of(service.id);
@@ -121,7 +121,7 @@ pub fn deletion_blocker(state: &State, service: &Service) -> Option<(String, Str
         let hint = "wait for the controller that set them, or remove them from the replica's metadata";
         return Some((
             format!("waiting for the finalizers of {}: {finalizers}", held.name()),
-            hint.to_string(),
+            hint.into(),
         ));
     }
     let unfenced = state
@@ -131,10 +131,16 @@ pub fn deletion_blocker(state: &State, service: &Service) -> Option<(String, Str
     let node = nodes.find(|node| node.status == NodeStatus::Down)?;
     let name = &node.name;
     let has_volumes = service.spec.is_pinned() || state.volumes_pinned_to(node.id).next().is_some();
-    let option = if has_volumes { "--abandon-volumes " } else { "" };
+    let remove = Remedy::RemoveNode {
+        node: name.clone(),
+        abandon_volumes: has_volumes,
+    };
     Some((
         format!("waiting for node {name}, which is down and may still run an exclusive replica"),
-        format!("reconnect node {name}; if the machine is permanently off, run `gantry node rm {option}{name}`"),
+        hint!(
+            "reconnect node {name}; if the machine is permanently off, run {}",
+            remove
+        ),
     ))
 }
 

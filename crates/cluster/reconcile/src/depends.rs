@@ -11,11 +11,11 @@ use gantry_model::explain::{Blocker, Explanation, WaitReason};
 use gantry_model::object::{Replica, Rollout, RolloutKind, RolloutState, Service, Slot, Suspension};
 use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::spec::{Dependency, DependencyCondition, Mode, RestartCondition};
-use gantry_model::{Name, ServiceId};
+use gantry_model::{Hint, Name, ServiceId, hint};
 use gantry_state::State;
 
 use crate::blocker::blocked;
-use crate::{desired, predecessor, retry, strategy, undone};
+use crate::{desired, predecessor, remedies, retry, strategy, undone};
 
 /// Restarts without ever becoming healthy after which a dependency counts as failed; Docker's default for health check retries.
 const RESTARTS_UNHEALTHY_MAX: u32 = 3;
@@ -215,7 +215,7 @@ fn explain_unmet(check: &Check<'_>, is_awaited: impl Fn(&Name, &Dependency) -> b
     Some(Explanation::new(
         WaitReason::Service(worst.blocker),
         summary,
-        &worst.hint,
+        worst.hint.clone(),
     ))
 }
 
@@ -264,7 +264,7 @@ pub(crate) fn has_run(state: &State, service: ServiceId) -> bool {
 struct Unmet {
     blocker: Blocker,
     reason: String,
-    hint: String,
+    hint: Hint,
 }
 
 /// Evaluates the dependencies of one service.
@@ -290,7 +290,7 @@ impl Check<'_> {
                 return Some(Unmet {
                     blocker: Blocker::Pending,
                     reason: format!("{name} to start"),
-                    hint: format!("see `gantry explain {}/{name}`", other.namespace),
+                    hint: hint!("see {}", remedies::explain_service(other)),
                 });
             }
             None => {}
@@ -314,8 +314,8 @@ impl Check<'_> {
                 reason: format!("dependency {name} failed: {failure}"),
                 // A dependency that is blocked itself has no logs.
                 hint: blocked_by.map_or_else(
-                    || format!("see `gantry logs {}/{name}`, then apply again", other.namespace),
-                    |(_, why)| why.hint.clone(),
+                    || hint!("see {}, then apply again", remedies::service_logs(other)),
+                    |(_, why)| why.to_hint(),
                 ),
             });
         }
@@ -351,7 +351,7 @@ impl Check<'_> {
         Some(Unmet {
             blocker,
             reason,
-            hint: format!("apply a manifest that defines {name}"),
+            hint: hint!("apply a manifest that defines {name}"),
         })
     }
 
@@ -429,12 +429,12 @@ fn never_ready(other: &Service, replicas: &[&Replica], condition: DependencyCond
         .then(|| "it did not become healthy".to_string())
 }
 
-fn hint(other: &Service, name: &Name, condition: DependencyCondition) -> String {
+fn hint(other: &Service, name: &Name, condition: DependencyCondition) -> Hint {
     let restarts_for_ever = other.spec.restart.condition == RestartCondition::Any && !other.spec.mode.is_job();
     if condition == DependencyCondition::CompletedSuccessfully && restarts_for_ever {
-        return format!("{name} is restarted whenever it exits: set restart: \"no\" or on-failure on it");
+        return hint!("{name} is restarted whenever it exits: set restart: \"no\" or on-failure on it");
     }
-    format!("see `gantry explain {}/{name}`", other.namespace)
+    hint!("see {}", remedies::explain_service(other))
 }
 
 fn is_healthy(replica: &Replica) -> bool {

@@ -2,12 +2,12 @@
 
 use gantry_model::object::{NodeStatus, Replica, Slot};
 use gantry_model::phase::{Desired, StateReason};
-use gantry_model::{NodeId, ReplicaId, plural};
+use gantry_model::{Hint, NodeId, ReplicaId, hint, plural};
 use gantry_state::State;
 
 use crate::budget::Budget;
-use crate::names::{display_name, replica_name};
-use crate::{global, moves, volumes};
+use crate::names::display_name;
+use crate::{global, moves, remedies, volumes};
 
 /// A replica that holds resources of the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub struct RemainingReplica {
     /// Human-readable reason, such as `web.2: its successor web.2 is pending: no suitable node`.
     pub reason: String,
     /// A suggested next step; empty if waiting is enough.
-    pub hint: String,
+    pub hint: Hint,
     /// It is pinned by node-local data and will not leave.
     pub stays: bool,
 }
@@ -49,13 +49,16 @@ pub fn remaining(state: &State, node: NodeId) -> Vec<RemainingReplica> {
         let own = data.iter().find(|volume| keys.contains(&volume.key));
         let stays = pinned.is_some() && own.is_none_or(|volume| volume.stays);
         if own.is_some() && !stays {
-            pinned = Some(("it moves with its volumes".to_string(), String::new()));
+            pinned = Some(("it moves with its volumes".to_string(), Hint::default()));
         }
         let (reason, hint) = pinned.unwrap_or_else(|| match replica.desired {
-            _ if down => ("its node is down and cannot stop it".to_string(), String::new()),
+            _ if down => ("its node is down and cannot stop it".to_string(), Hint::default()),
             Desired::Run => waits_for(state, replica),
-            Desired::Drain => ("waiting until no node or proxy routes to it".to_string(), String::new()),
-            Desired::Stop | Desired::Remove => (stopping(replica), String::new()),
+            Desired::Drain => (
+                "waiting until no node or proxy routes to it".to_string(),
+                Hint::default(),
+            ),
+            Desired::Stop | Desired::Remove => (stopping(replica), Hint::default()),
         });
         RemainingReplica {
             replica: replica.id,
@@ -76,44 +79,41 @@ fn stopping(replica: &Replica) -> String {
 }
 
 /// Describes what a running replica is waiting for: its successor or its disruption budget.
-fn waits_for(state: &State, replica: &Replica) -> (String, String) {
+fn waits_for(state: &State, replica: &Replica) -> (String, Hint) {
     let Some(service) = state.service(replica.service) else {
-        return ("its service was deleted".to_string(), String::new());
+        return ("its service was deleted".to_string(), Hint::default());
     };
     let newest = state
         .replicas_of(replica.service)
         .filter(|other| other.slot == replica.slot && other.id != replica.id && other.created_at >= replica.created_at)
         .max_by_key(|other| (other.created_at, other.id));
-    let hint = |of: &Replica| format!("see `gantry explain {}/{}`", of.namespace, replica_name(state, of));
+    let hint = |of: &Replica| hint!("see {}", remedies::explain_replica(state, of));
     match newest {
         Some(next) if next.is_active() && next.node.is_none() => {
             let why = next.explanation.clone().unwrap_or_default();
-            (format!("its successor has no node: {}", why.summary), why.hint.clone())
+            (format!("its successor has no node: {}", why.summary), why.to_hint())
         }
         Some(next) if next.is_ready() && next.held => {
             ("its successor is held back by the rollout".to_string(), hint(next))
         }
         Some(next) if next.is_ready() => (
             "its successor is serving; it is about to stop".to_string(),
-            String::new(),
+            Hint::default(),
         ),
         Some(next) if next.desired == Desired::Run => (successor(state, next), hint(next)),
         Some(_) | None => match (Budget::of(state, service).and_then(Budget::exhausted), replica.slot) {
             (Some(budget), _) if service.spec.mode.is_job() => {
                 let hint =
                     "wait until it has completed, or give its PodDisruptionBudget a lower number as minAvailable";
-                (budget, hint.to_string())
+                (budget, hint.into())
             }
-            (Some(budget), _) => (
-                budget,
-                format!("see `gantry explain {}/{}`", service.namespace, service.name),
-            ),
+            (Some(budget), _) => (budget, hint!("see {}", remedies::explain_service(service))),
             (None, Slot::Index(_)) => ("waiting for its successor".to_string(), hint(replica)),
             (None, Slot::Node(node)) if global::is_still_draining(state, node) => (
                 "it is global and stops after the other replicas".to_string(),
-                String::new(),
+                Hint::default(),
             ),
-            (None, Slot::Node(_)) => ("it is about to stop".to_string(), String::new()),
+            (None, Slot::Node(_)) => ("it is about to stop".to_string(), Hint::default()),
         },
     }
 }

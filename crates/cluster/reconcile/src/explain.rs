@@ -11,7 +11,7 @@ use gantry_model::object::{
 use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::spec::CronSpec;
 use gantry_model::volume_move::MovePhase;
-use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId, Timestamp, plural};
+use gantry_model::{DurationMs, Hint, NodeId, Remedy, ReplicaId, ServiceId, Timestamp, hint, plural};
 use gantry_scheduler::explain_removed_directory;
 use gantry_state::State;
 
@@ -19,7 +19,7 @@ use crate::calendar::{local_time, next_run, time_zone};
 use crate::convergence::converged;
 use crate::names::{auxiliary_exit, display_name, last_exit, pod_name, replica_object};
 use crate::names::{not_serving_reason, warning};
-use crate::{budget, depends, desired, exposure, fence, job_end, relocate, rollout, strategy, volumes};
+use crate::{budget, depends, desired, exposure, fence, job_end, relocate, remedies, rollout, strategy, volumes};
 
 /// What to explain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub struct Diagnosis {
     /// Of a service's reasons, the first that is about replicas: their names, and the reason.
     pub replica_reason: Option<(String, String)>,
     /// A suggested next step; empty if there is none.
-    pub hint: String,
+    pub hint: Hint,
     /// The affected replicas.
     pub replicas: Vec<ReplicaId>,
 }
@@ -62,7 +62,7 @@ const RECENT_RESTART: DurationMs = DurationMs::secs(600);
 /// Describes the latest restart of a ready replica and returns a hint, if it was recent. Between two crashes, nothing else shows a
 /// crash loop.
 #[must_use]
-pub fn explain_recent_restart(state: &State, service: ServiceId, now: Timestamp) -> Option<(String, String)> {
+pub fn explain_recent_restart(state: &State, service: ServiceId, now: Timestamp) -> Option<(String, Hint)> {
     let ready = state.replicas_of(service).filter(|replica| replica.is_ready());
     let restarts = ready.filter_map(|replica| {
         let observed = &replica.observed;
@@ -79,12 +79,8 @@ pub fn explain_recent_restart(state: &State, service: ServiceId, now: Timestamp)
     }
     let name = display_name(state, replica);
     let exit = auxiliary_exit(replica).or_else(|| last_exit(replica))?;
-    let option = container.map(|container| format!(" --container {}", container.name));
-    let hint = format!(
-        "see `gantry logs {}/{name}{}`",
-        replica.namespace,
-        option.unwrap_or_default()
-    );
+    let container = container.map(|container| container.name.to_string());
+    let hint = hint!("see {}", remedies::replica_logs(state, replica, container));
     let ago = DurationMs::secs(now.since(at).0 / 1000);
     Some((format!("{name}: {exit}, last {ago} ago"), hint))
 }
@@ -99,16 +95,13 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
     if !service.quarantine.is_empty() {
         let reason = "no replica is created, replaced or removed while it is quarantined";
         diagnosis.reasons.push(reason.to_string());
-        diagnosis.hint = "apply a corrected manifest, or delete the service".to_string();
+        diagnosis.hint = "apply a corrected manifest, or delete the service".into();
         return diagnosis;
     }
     if service.suspension == Some(Suspension::Stopped) && !service.deleting {
-        let namespace = &service.namespace;
-        let name = &service.name;
-        diagnosis.hint = format!("start it with `gantry compose -p {namespace} start {name}`");
+        diagnosis.hint = hint!("start it with {}", Remedy::StartService(remedies::target(service)));
         return diagnosis;
     }
-    let qualified = format!("{}/{}", service.namespace, service.name);
     match stored_failure(state, service) {
         Some(failure) if failure.contains(&diagnosis.summary) => diagnosis.summary = failure.to_string(),
         Some(failure) if !diagnosis.summary.contains(failure) => diagnosis.reasons.push(format!("failed: {failure}")),
@@ -126,9 +119,9 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
             diagnosis.summary = format!("{} of {} ready, but {finding}", progress.ready, progress.wanted);
         }
         if degraded.reason == ConditionReason::OutOfMemory {
-            diagnosis.hint = "raise the memory limit".to_string();
+            diagnosis.hint = "raise the memory limit".into();
         } else if degraded.reason == ConditionReason::ContainerFailed {
-            diagnosis.hint = format!("see `gantry compose -p {} logs`", service.namespace);
+            diagnosis.hint = hint!("see {}", Remedy::ProjectLogs(service.namespace.to_string()));
         }
     }
     diagnosis.reasons.extend(still_serving(state, service, progress.failed));
@@ -140,16 +133,7 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
                         .reasons
                         .push(format!("rollout to revision {} is paused", rollout.to));
                 }
-                let back = format!("roll back with `gantry service abort {qualified}`");
-                let resume = format!("`gantry service resume {qualified}`");
-                diagnosis.hint = match (rollout.paused_by_user, depends::is_migration(state, service)) {
-                    (true, true) => format!("continue with {resume}"),
-                    (true, false) => format!("continue with {resume}, or {back}"),
-                    (false, true) => format!("see `gantry logs {qualified}`, fix the cause and apply again"),
-                    (false, false) => format!(
-                        "inspect the failed replicas, then apply a corrected manifest, or {back}, or ignore the failure with {resume}"
-                    ),
-                };
+                diagnosis.hint = paused_hint(state, service, rollout);
             }
             // Before its first replica, a service has no revision to leave.
             RolloutState::Running if rollout.from == 0 => {}
@@ -168,25 +152,24 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
         .extend(applied_budget(state, service).and_then(budget::Budget::exhausted));
     if let Some(stage) = strategy::awaiting_promotion(service) {
         diagnosis.reasons.push(stage);
-        diagnosis.hint = format!(
-            "continue with `gantry service promote {qualified}`, or roll back with `gantry service abort {qualified}`"
+        diagnosis.hint = hint!(
+            "continue with {}, or roll back with {}",
+            Remedy::PromoteRollout(remedies::target(service)),
+            Remedy::AbortRollout(remedies::target(service))
         );
     }
     if let Some(gate) = depends::gate(state, service) {
+        diagnosis.hint = gate.to_hint();
         // The summary describes a pull in more detail.
         diagnosis
             .reasons
             .extend(service.describe_pull().is_none().then_some(gate.summary));
-        diagnosis.hint = gate.hint;
     }
     for slot in &service.metadata.stopped_slots {
         let name = format!("{}.{slot}", service.name);
         diagnosis.reasons.push(format!("{name} was stopped by a user"));
         if diagnosis.hint.is_empty() {
-            diagnosis.hint = format!(
-                "start it with `gantry compose -p {} start {}`",
-                service.namespace, service.name
-            );
+            diagnosis.hint = hint!("start it with {}", Remedy::StartService(remedies::target(service)));
         }
     }
     if let Some(cron) = &service.spec.cron {
@@ -194,8 +177,8 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
     } else if desired::wanted(state, service).slots.is_empty() {
         match explain_removed_directory(&service.spec, |node| state.node(node).is_some()) {
             Some(why) => {
+                diagnosis.hint = why.to_hint();
                 diagnosis.reasons.push(why.summary);
-                diagnosis.hint = why.hint;
             }
             None => diagnosis.reasons.push(no_replicas_reason(service)),
         }
@@ -241,8 +224,7 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
         by_reason.add(replica, format!("{} ({})", stay.reason, names(state, &stay.nodes)));
         // A hint about why it is not serving takes precedence.
         if diagnosis.hint.is_empty() {
-            diagnosis.hint =
-                "set 'x-gantry: {placement: {volumes: stay}}' to pin replicas to their volume data".to_string();
+            diagnosis.hint = "set 'x-gantry: {placement: {volumes: stay}}' to pin replicas to their volume data".into();
         }
     }
     if let Some((_, hint)) = crate::deletion_blocker(state, service) {
@@ -263,6 +245,23 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
         diagnosis.replica_reason.get_or_insert((names, reason));
     }
     diagnosis
+}
+
+/// Suggests how to go on with a paused rollout. A rollback would not undo a migration.
+fn paused_hint(state: &State, service: &Service, rollout: &Rollout) -> Hint {
+    let abort = Remedy::AbortRollout(remedies::target(service));
+    let resume = Remedy::ResumeRollout(remedies::target(service));
+    match (rollout.paused_by_user, depends::is_migration(state, service)) {
+        (true, true) => hint!("continue with {}", resume),
+        (true, false) => hint!("continue with {}, or roll back with {}", resume, abort),
+        (false, true) => hint!("see {}, fix the cause and apply again", remedies::service_logs(service)),
+        (false, false) => hint!(
+            "inspect the failed replicas, then apply a corrected manifest, or roll back with {}, \
+             or ignore the failure with {}",
+            abort,
+            resume
+        ),
+    }
 }
 
 /// Describes the earlier revision that serves instead of one that has failed.
@@ -291,7 +290,7 @@ fn stored_failure<'a>(state: &'a State, service: &Service) -> Option<&'a str> {
 }
 
 /// Why a replica has no successor although its node is down or drained, and a hint.
-fn blocked_by_node(state: &State, replica: &Replica) -> Option<(String, String)> {
+fn blocked_by_node(state: &State, replica: &Replica) -> Option<(String, Hint)> {
     let keys = std::cell::LazyCell::new(|| volumes::keys_of(state, replica));
     let mut unfinished = state.volume_moves().filter(|volume_move| {
         replica.is_active() && (!volume_move.phase.has_outcome() || state.holds_users(volume_move))
@@ -300,21 +299,24 @@ fn blocked_by_node(state: &State, replica: &Replica) -> Option<(String, String)>
         if let Some(why) = crate::copies::await_data(state, replica).filter(|_| record.phase == MovePhase::Standby) {
             return Some((
                 format!("{}; {}", crate::moves::describe(state, record), why.summary),
-                why.hint,
+                why.to_hint(),
             ));
         }
         let volume = record.keys.iter().find_map(|key| state.volume(key));
         let hint = volume.filter(|_| record.phase == MovePhase::Standby).map(|volume| {
-            format!(
-                "run `gantry volume promote {}`; to start without the data, remove x-gantry.standby from the volume",
-                crate::copies::argument(volume)
+            hint!(
+                "run {}; to start without the data, remove x-gantry.standby from the volume",
+                Remedy::PromoteVolume {
+                    volume: crate::copies::argument(volume),
+                    force: false
+                }
             )
         });
         return Some((crate::moves::describe(state, record), hint.unwrap_or_default()));
     }
     let is_running = replica.is_active() && replica.node.is_some();
     let dispute = is_running.then(|| crate::copies::hold(state, replica)).flatten();
-    (dispute.map(|why| (why.summary, why.hint)))
+    (dispute.map(|why| (why.summary.clone(), why.to_hint())))
         .or_else(|| volumes::explain(state, replica))
         .or_else(|| fence::explain(state, replica))
 }
@@ -533,26 +535,26 @@ fn node_problem(state: &State, replica: &Replica) -> Option<String> {
     }
 }
 
-fn hint(state: &State, replica: &Replica) -> String {
+fn hint(state: &State, replica: &Replica) -> Hint {
     let oom = replica.observed.last_exit.is_some_and(|exit| exit.oom_killed);
     match replica.observed.phase {
         Phase::Pending => replica
             .explanation
             .as_ref()
-            .map(|why| why.hint.clone())
+            .map(|why| why.to_hint())
             .unwrap_or_default(),
         Phase::Preparing | Phase::Rejected if has_failed_init(state, replica) => logs_hint(state, replica),
-        Phase::Rejected => "check the image and mounts; the replica is retried automatically".to_string(),
+        Phase::Rejected => "check the image and mounts; the replica is retried automatically".into(),
         Phase::Running if replica.observed.is_paused() => {
             let name = display_name(state, replica);
-            format!("let it continue with `gantry unpause {}/{name}`", replica.namespace)
+            format!("let it continue with `gantry unpause {}/{name}`", replica.namespace).into()
         }
-        Phase::Running | Phase::Failed if oom => "raise the memory limit".to_string(),
+        Phase::Running | Phase::Failed if oom => "raise the memory limit".into(),
         Phase::Failed => logs_hint(state, replica),
         Phase::Running if !replica.observed.ready => logs_hint(state, replica),
         Phase::Preparing if replica.observed.last_restarted().is_some() => logs_hint(state, replica),
-        Phase::Assigned | Phase::Preparing | Phase::Starting | Phase::Running => String::new(),
-        Phase::Completed | Phase::Stopped | Phase::Lost => String::new(),
+        Phase::Assigned | Phase::Preparing | Phase::Starting | Phase::Running => Hint::default(),
+        Phase::Completed | Phase::Stopped | Phase::Lost => Hint::default(),
     }
 }
 
@@ -571,9 +573,9 @@ fn has_failed_init(state: &State, replica: &Replica) -> bool {
 }
 
 /// Refers to the logs of the container that has failed or is not ready.
-fn logs_hint(state: &State, replica: &Replica) -> String {
+fn logs_hint(state: &State, replica: &Replica) -> Hint {
     if replica.node.is_some_and(|node| state.node(node).is_none()) {
-        return "its logs were removed with its node; run it again to get new ones".to_string();
+        return "its logs were removed with its node; run it again to get new ones".into();
     }
     let observed = &replica.observed;
     let awaited = observed
@@ -583,13 +585,8 @@ fn logs_hint(state: &State, replica: &Replica) -> String {
     // The first exit is the cause: the other containers are stopped after it.
     let cause =
         awaited.min_by_key(|container| (container.last_exit.is_none(), container.last_exit.map(|exit| exit.at)));
-    let option = cause.map(|container| format!(" --container {}", container.name));
-    format!(
-        "see `gantry logs {}/{}{}`",
-        replica.namespace,
-        display_name(state, replica),
-        option.unwrap_or_default()
-    )
+    let container = cause.map(|container| container.name.to_string());
+    hint!("see {}", remedies::replica_logs(state, replica, container))
 }
 
 fn names(state: &State, nodes: &[NodeId]) -> String {

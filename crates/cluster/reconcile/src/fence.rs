@@ -16,11 +16,11 @@
 //! If alpha reconnects before step 2 is committed, the replica is not evicted. If the replica has no lease, because it is pinned to
 //! its data, or if alpha does not fence, step 2 never comes: the slot waits until alpha reports the exit or is removed.
 
-use gantry_model::DurationMs;
 use gantry_model::fence::replacement_delay;
 use gantry_model::object::{Node, NodeStatus, Replica, Slot, StopCause, StopReason};
 use gantry_model::phase::Desired;
 use gantry_model::volume_move::{MovePhase, VolumeMove};
+use gantry_model::{DurationMs, Hint, Remedy, hint};
 use gantry_state::State;
 
 use crate::builder::{Disposition, PlanBuilder};
@@ -233,13 +233,16 @@ pub(crate) fn wait(state: &State, node: &Node, replica: &Replica) -> Option<Dura
 }
 
 /// Describes what the slot of an unreachable exclusive replica is waiting for, with a hint.
-pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, String)> {
+pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Hint)> {
     let node = state.node(replica.node?)?;
     let waits = is_exclusive(&state.service(replica.service)?.spec) && !is_superseded(state, replica);
     if !waits || node.status == NodeStatus::Ready || !replica.holds_resources() {
         return None;
     }
-    let hint = format!("if the machine is permanently off, run `gantry node rm {}`", node.name);
+    let hint = hint!(
+        "if the machine is permanently off, run {}",
+        Remedy::remove_node(&node.name)
+    );
     let Some(wait) = wait(state, node, replica) else {
         let reason = format!(
             "it is exclusive and may still be running: node {} does not stop it when disconnected",

@@ -73,6 +73,7 @@ mod progress;
 mod reap;
 mod released;
 mod relocate;
+mod remedies;
 mod renumber;
 mod replicated;
 mod resource_quotas;

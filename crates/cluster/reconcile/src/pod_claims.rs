@@ -4,12 +4,12 @@
 //! of the same name. It gets a submitted PersistentVolume only while its claim is bound to that, and an exclusive claim only while no
 //! other pod may run with it.
 
-use gantry_model::ReplicaId;
 use gantry_model::claim_volumes::{claim_of, resource_of};
 use gantry_model::explain::{Explanation, WaitReason};
 use gantry_model::object::{Node, Replica, Service, Slot, VolumeRecord};
 use gantry_model::resource::{ClaimSettings, ResourceKey, StaticClaim};
 use gantry_model::spec::ServiceSpec;
+use gantry_model::{Remedy, ReplicaId, hint};
 use gantry_scheduler::{VolumeDemand, satisfies_any};
 use gantry_state::{Key, Precondition, State, VolumeClaim};
 
@@ -246,7 +246,10 @@ fn earlier_volume_gate(
 
 /// Uses the words of the Kubernetes scheduler.
 fn not_found(claim: &str) -> Explanation {
-    let hint = "create the claim, and the pods start on an empty volume; if it was deleted, first recover its data with `gantry volume undelete`";
+    let hint = hint!(
+        "create the claim, and the pods start on an empty volume; if it was deleted, first recover its data with {}",
+        Remedy::UndeleteVolume
+    );
     Explanation::new(
         WaitReason::Claim,
         format!("persistentvolumeclaim {claim:?} not found"),

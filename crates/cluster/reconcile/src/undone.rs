@@ -5,7 +5,10 @@
 use gantry_model::explain::{Blocker, Explanation, WaitReason};
 use gantry_model::object::{Replica, ReplicaStatus, Service};
 use gantry_model::phase::Phase;
+use gantry_model::{Remedy, hint};
 use gantry_state::State;
+
+use crate::remedies;
 
 /// Returns whether a container of the service runs at the moment, as opposed to waiting for its start or restart.
 #[must_use]
@@ -36,9 +39,9 @@ pub(crate) fn gate(state: &State, service: &Service) -> Option<Explanation> {
     let job = dependants.find(|other| other.is_undone() && is_executing(state, other))?;
     state.replicas_of(service.id).any(Replica::is_endpoint).then(|| {
         let summary = format!("waiting for the job {}, which uses it, to finish", job.name);
-        let hint = format!(
-            "to interrupt the job, run `gantry compose -p {} stop {}`",
-            job.namespace, job.name
+        let hint = hint!(
+            "to interrupt the job, run {}",
+            Remedy::StopService(remedies::target(job))
         );
         Explanation::new(WaitReason::Service(Blocker::Pending), summary, hint)
     })

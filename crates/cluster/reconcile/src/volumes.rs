@@ -27,7 +27,7 @@ use gantry_model::explain::Explanation;
 use gantry_model::object::{Availability, Node, NodeStatus, Replica, Service, Slot, VolumeRecord};
 use gantry_model::spec::{DataKind, LocalKind, Mode, ServiceSpec, VOLUME_SLOT, VolumeRule};
 use gantry_model::volume_copy::CopyKind;
-use gantry_model::{ByteSize, MilliCpu, NodeId, ServiceId};
+use gantry_model::{ByteSize, Hint, MilliCpu, NodeId, Remedy, ServiceId, hint};
 use gantry_scheduler::{VolumeDemand, eligible, may_stay, meets_constraints};
 use gantry_state::{State, VolumeClaim};
 
@@ -569,7 +569,7 @@ pub(crate) fn home_of_copies(state: &State, replica: &Replica, predecessor: Opti
 }
 
 /// Why a replica stays on a node that it would otherwise leave, and a hint.
-pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, String)> {
+pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Hint)> {
     if !replica.is_active() {
         return None;
     }
@@ -590,8 +590,10 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Strin
         };
         return Some((
             format!("waiting for node {name}, which {status}: pinned by {what}"),
-            format!(
-                "start node {name} again; {failover}to discard the data, `gantry node rm --abandon-volumes {name}`"
+            hint!(
+                "start node {name} again; {}to discard the data, {}",
+                failover,
+                Remedy::abandon_node(name)
             ),
         ));
     }
@@ -599,20 +601,23 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Strin
     match node.availability {
         Availability::Drain => Some((
             format!("stays on node {name}, which is drained: pinned by {what}"),
-            format!("updates of pinned replicas wait for `gantry node activate {name}`; {remedy}"),
+            hint!(
+                "updates of pinned replicas wait for {}; {remedy}",
+                Remedy::ActivateNode(name.clone())
+            ),
         )),
         Availability::Active | Availability::Pause => {
             let reason = may_stay(node, spec, state.isolation(&replica.namespace)).err()?;
             Some((
                 format!("stays on node {name}, which {reason}: pinned by {what}"),
-                remedy,
+                remedy.into(),
             ))
         }
     }
 }
 
 /// The part of a hint that continues without a node that is down, if a volume of the replica has a standby copy or a backup.
-fn failover_hint(state: &State, replica: &Replica) -> Option<String> {
+fn failover_hint(state: &State, replica: &Replica) -> Option<Hint> {
     for claim in state.claims_of(replica) {
         let Some(record) = state.volume(&claim.key) else {
             continue;
@@ -620,21 +625,19 @@ fn failover_hint(state: &State, replica: &Replica) -> Option<String> {
         let has_standby = copies::of(state, record)
             .iter()
             .any(|located| located.copy.kind == CopyKind::Standby);
-        let command = if has_standby {
-            "promote"
+        let volume = copies::argument(record);
+        let remedy = if has_standby {
+            Remedy::PromoteVolume { volume, force: true }
         } else if record
             .backup
             .as_ref()
             .is_some_and(|backup| backup.succeeded_at.is_some())
         {
-            "restore"
+            Remedy::RestoreVolume { volume, force: true }
         } else {
             continue;
         };
-        return Some(format!(
-            "if it is off, `gantry volume {command} --force {}` continues from a copy; ",
-            copies::argument(record)
-        ));
+        return Some(hint!("if it is off, {} continues from a copy; ", remedy));
     }
     None
 }

@@ -2,7 +2,7 @@
 
 use gantry_model::explain::{Explanation, Filter, NODES_NAMED_MAX, NodeRejection, WaitReason};
 use gantry_model::spec::ServiceSpec;
-use gantry_model::{ByteSize, MilliCpu, NodeId, Timestamp, plural};
+use gantry_model::{ByteSize, Hint, MilliCpu, NodeId, Remedy, Timestamp, hint, plural};
 
 use crate::constraint::{StaticFilterFailure, describe};
 use crate::context::SchedulingContext;
@@ -68,13 +68,11 @@ impl SchedulerCache {
         }
         groups.sort_by_key(|group| std::cmp::Reverse(group.count));
         let parts: Vec<String> = groups.iter().map(|group| summarise(group, ctx)).collect();
+        let summary = format!("no suitable node: {}", parts.join(", "));
+        let hint = most_helpful(&groups).map(|group| group_hint(group, ctx));
         Explanation {
-            summary: format!("no suitable node: {}", parts.join(", ")),
-            hint: most_helpful(&groups)
-                .map(|group| group_hint(group, ctx))
-                .unwrap_or_default(),
             rejections: groups.iter().map(|group| rejection(group, ctx)).collect(),
-            reason: Some(WaitReason::Unschedulable),
+            ..Explanation::new(WaitReason::Unschedulable, summary, hint.unwrap_or_default())
         }
     }
 
@@ -140,11 +138,10 @@ impl SchedulerCache {
         let number = self.nodes.number(id).unwrap_or_default();
         let filter_failure = ctx.filter(number, used).unwrap_or(FilterFailure::Removed);
         let group = FailureGroup::new(filter_failure, used);
+        let summary = format!("cannot run on node {}: {}", used.name(), reason(&group, ctx));
         Explanation {
-            summary: format!("cannot run on node {}: {}", used.name(), reason(&group, ctx)),
-            hint: group_hint(&group, ctx),
             rejections: vec![rejection(&group, ctx)],
-            reason: Some(WaitReason::Unschedulable),
+            ..Explanation::new(WaitReason::Unschedulable, summary, group_hint(&group, ctx))
         }
     }
 }
@@ -181,23 +178,30 @@ fn explain_pinned(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> Expl
     };
     let filter_hint = match filter_failure {
         FilterFailure::Down => {
-            format!("start node {name} again; to discard the data, `gantry node rm --abandon-volumes {name}`")
+            hint!(
+                "start node {name} again; to discard the data, {}",
+                Remedy::abandon_node(&name)
+            )
         }
-        FilterFailure::ShuttingDown => format!("wait for {name} to reboot, or start it once it is off"),
-        FilterFailure::Paused | FilterFailure::Drained => format!("run `gantry node activate {name}`"),
+        FilterFailure::ShuttingDown => hint!("wait for {name} to reboot, or start it once it is off"),
+        FilterFailure::Paused | FilterFailure::Drained => hint!("run {}", Remedy::ActivateNode(name.clone())),
         FilterFailure::DiskUnwritable | FilterFailure::NetworkUnavailable => {
-            format!("run `gantry explain {name}` for the cause")
+            hint!("run {} for the cause", Remedy::ExplainNode(name.clone()))
         }
-        _ => format!("free up resources on {name}, relax the service's placement rules, or use `gantry volume move`"),
+        _ => hint!("free up resources on {name}, relax the service's placement rules, or use `gantry volume move`"),
+    };
+    let summary = format!("waiting for node {name}{reason}: pinned by {what}");
+    let hint = hint!(
+        "{}; if the data is a cache, set x-gantry.placement.volumes to prefer",
+        filter_hint
+    );
+    let pinned = WaitReason::Pinned {
+        node: name.to_string().into(),
+        data: what.as_str().into(),
     };
     Explanation {
-        summary: format!("waiting for node {name}{reason}: pinned by {what}"),
-        hint: format!("{filter_hint}; if the data is a cache, set x-gantry.placement.volumes to prefer"),
         rejections: vec![rejection(group, ctx)],
-        reason: Some(WaitReason::Pinned {
-            node: name.to_string().into(),
-            data: what.as_str().into(),
-        }),
+        ..Explanation::new(pinned, summary, hint)
     }
 }
 
@@ -408,7 +412,7 @@ fn has_verb(filter_failure: &FilterFailure) -> bool {
 }
 
 /// Returns a hint for the group's failure.
-fn group_hint(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> String {
+fn group_hint(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> Hint {
     let (filter_failure, used) = &group.closest;
     let name = used.name();
     let cpu = ctx.reservation.cpu;
@@ -417,37 +421,44 @@ fn group_hint(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> String {
         // The request would not fit even on an empty node.
         FilterFailure::Cpu { .. } if cpu > used.cpu_allocatable && used.cpu_allocatable > MilliCpu::ZERO => {
             let all = used.cpu_allocatable;
-            format!("lower the reservation to at most {all} cores, or add a larger node")
+            hint!("lower the reservation to at most {all} cores, or add a larger node")
         }
         FilterFailure::Memory { .. }
             if memory > used.memory_allocatable && used.memory_allocatable > ByteSize::ZERO =>
         {
             let all = used.memory_allocatable;
-            format!("lower the reservation to at most {all}, or add a larger node")
+            hint!("lower the reservation to at most {all}, or add a larger node")
         }
         FilterFailure::Cpu { free } if *free > MilliCpu::ZERO => format!(
             "lower the reservation to {free} cores, free {} cores on {name}, or add a node",
             cpu - *free
-        ),
+        )
+        .into(),
         FilterFailure::Memory { free } if *free > ByteSize::ZERO => format!(
             "lower the reservation to {free}, free {} on {name}, or add a node",
             memory - *free
-        ),
+        )
+        .into(),
         FilterFailure::Paused | FilterFailure::Drained => {
-            format!("activate {name} with `gantry node activate {name}`, or add a node")
+            hint!(
+                "activate {name} with {}, or add a node",
+                Remedy::ActivateNode(name.clone())
+            )
         }
         FilterFailure::Static(StaticFilterFailure::NotGiven) => {
             let namespace = &ctx.request.namespace;
-            format!("ask a cluster admin to run `gantry namespace update {namespace} --add-node {name}`")
+            hint!("ask a cluster admin to run `gantry namespace update {namespace} --add-node {name}`")
         }
-        FilterFailure::MemoryPressure => format!("free memory on {name}, or add a node"),
-        FilterFailure::PidPressure => format!("stop processes on {name}, or add a node"),
-        FilterFailure::NetworkUnavailable => format!("run `gantry doctor` to find the fault on {name}, or add a node"),
-        FilterFailure::DiskUnwritable => format!("run `gantry explain {name}` for the cause, or add a node"),
+        FilterFailure::MemoryPressure => hint!("free memory on {name}, or add a node"),
+        FilterFailure::PidPressure => hint!("stop processes on {name}, or add a node"),
+        FilterFailure::NetworkUnavailable => hint!("run {} to find the fault on {name}, or add a node", Remedy::Doctor),
+        FilterFailure::DiskUnwritable => {
+            hint!("run {} for the cause, or add a node", Remedy::ExplainNode(name.clone()))
+        }
         FilterFailure::DiskPressure => {
-            format!("free disk space on {name} (see `gantry system df --node {name}`), or add a node")
+            hint!("free disk space on {name} (see `gantry system df --node {name}`), or add a node")
         }
-        _ => filter_hint(filter_failure.filter()).to_string(),
+        _ => filter_hint(filter_failure.filter()).into(),
     }
 }
 

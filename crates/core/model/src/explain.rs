@@ -5,7 +5,7 @@ use std::fmt;
 use serde::de::value::{Error, StrDeserializer};
 use serde::{Deserialize, Serialize};
 
-use crate::{NodeId, Text};
+use crate::{Hint, NodeId, Remedy, Text};
 
 /// The reason that an object is not (yet) in its desired state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,6 +16,9 @@ pub struct Explanation {
     /// Suggested next step; may be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub hint: String,
+    /// The remedies that the hint recommends.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub remedies: Vec<Remedy>,
     /// The reasons that nodes were rejected, aggregated by reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rejections: Vec<NodeRejection>,
@@ -65,12 +68,31 @@ pub enum Blocker {
 
 impl Explanation {
     /// Creates an explanation without rejected nodes.
-    pub fn new(reason: WaitReason, summary: impl Into<String>, hint: impl Into<String>) -> Self {
+    pub fn new(reason: WaitReason, summary: impl Into<String>, hint: impl Into<Hint>) -> Self {
+        Self {
+            reason: Some(reason),
+            ..Self::without_reason(summary, hint)
+        }
+    }
+
+    /// Creates an explanation that no code depends on.
+    pub fn without_reason(summary: impl Into<String>, hint: impl Into<Hint>) -> Self {
+        let hint = hint.into();
         Self {
             summary: summary.into(),
-            hint: hint.into(),
+            hint: hint.text,
+            remedies: hint.remedies,
             rejections: Vec::new(),
-            reason: Some(reason),
+            reason: None,
+        }
+    }
+
+    /// Returns the hint with its remedies.
+    #[must_use]
+    pub fn to_hint(&self) -> Hint {
+        Hint {
+            text: self.hint.clone(),
+            remedies: self.remedies.clone(),
         }
     }
 

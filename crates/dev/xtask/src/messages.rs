@@ -5,8 +5,16 @@
 use crate::sources::Source;
 
 /// The ends of the names of values that hold text for users.
-const TEXTS: [&str; 8] = [
-    "message", "reason", "summary", "hint", "object", "warning", "error", "detail",
+const TEXTS: [&str; 9] = [
+    "message",
+    "reason",
+    "summary",
+    "hint",
+    "hint.text",
+    "object",
+    "warning",
+    "error",
+    "detail",
 ];
 
 /// The methods of Rust and TypeScript that search a string.

@@ -1,6 +1,8 @@
 //! The results of checks, and their text and wire forms.
 
 use gantry_model::notification::AlertKind;
+use gantry_model::{Hint, Remedy};
+use gantry_proto::Convert;
 use gantry_proto::api::{DoctorCheck, DoctorFinding, DoctorStatus};
 use serde::Serialize;
 
@@ -52,6 +54,9 @@ pub struct Finding {
     pub reason: String,
     /// What to do.
     pub remedy: String,
+    /// The remedies that this text recommends.
+    #[serde(skip)]
+    pub remedies: Vec<Remedy>,
     /// The kind of notification that it causes, if any.
     #[serde(skip)]
     pub alert: Option<AlertKind>,
@@ -90,7 +95,7 @@ impl Check {
         self
     }
 
-    pub(crate) fn add(&mut self, status: Status, object: &str, reason: impl Into<String>, remedy: impl Into<String>) {
+    pub(crate) fn add(&mut self, status: Status, object: &str, reason: impl Into<String>, remedy: impl Into<Hint>) {
         self.add_alerting(None, status, object, reason, remedy);
     }
 
@@ -100,15 +105,17 @@ impl Check {
         status: Status,
         object: &str,
         reason: impl Into<String>,
-        remedy: impl Into<String>,
+        remedy: impl Into<Hint>,
     ) {
         self.status = self.status.max(status);
         let position = self.findings.partition_point(|finding| finding.status >= status);
+        let hint = remedy.into();
         let finding = Finding {
             status,
             object: object.to_string(),
             reason: reason.into(),
-            remedy: remedy.into(),
+            remedy: hint.text,
+            remedies: hint.remedies,
             alert,
         };
         self.findings.insert(position, finding);
@@ -134,6 +141,7 @@ impl From<Check> for DoctorCheck {
             object: finding.object,
             reason: finding.reason,
             remedy: finding.remedy,
+            remedies: finding.remedies.to_proto(),
         };
         Self {
             name: check.name.to_string(),

@@ -1,7 +1,7 @@
 //! Checks the quorum, the members that do not take part, and the age of the last backup.
 
 use gantry_model::notification::AlertKind;
-use gantry_model::{DurationMs, Timestamp};
+use gantry_model::{DurationMs, Remedy, Timestamp, hint};
 
 use super::findings::{Check, Status};
 use super::survey::{Survey, object, server_object};
@@ -18,8 +18,11 @@ pub fn quorum(survey: &Survey) -> Check {
     let (Some(best), Some(status)) = (survey.best(), survey.status()) else {
         let mut check = Check::new("quorum", Some("no server responds".to_string()));
         let reason = "no quorum is visible from this machine; replicas keep running";
-        let remedy = "start the servers, or run `gantry doctor` on one of them to rule out this machine's network; if all servers \
-                      are lost, use `gantry cluster restore`";
+        let remedy = hint!(
+            "start the servers, or run {} on one of them to rule out this machine's network; \
+             if all servers are lost, use `gantry cluster restore`",
+            Remedy::Doctor
+        );
         check.add(Status::Error, "cluster", reason, remedy);
         return check;
     };
@@ -86,11 +89,11 @@ pub fn servers(survey: &Survey) -> Check {
             let probes = survey.probes_of(&server.id);
             let reason = probes.first().map_or("does not respond", |probe| probe.error.as_str());
             let remedy = match survey.has_quorum() {
-                true => format!(
-                    "{START_SERVER}; if it is lost for good, run `gantry cluster remove {}`",
-                    server.id
+                true => hint!(
+                    "{START_SERVER}; if it is lost for good, run {}",
+                    Remedy::RemoveServer(server.id.clone())
                 ),
-                false => START_SERVER.to_string(),
+                false => START_SERVER.into(),
             };
             check.add(Status::Error, &name, reason, remedy);
         } else if survey.has_quorum() && (is_cut_off || !(server.reachable || server.unknown || server.lagging)) {
@@ -114,11 +117,19 @@ pub fn nodes(survey: &Survey) -> Check {
     let mut check = Check::new("nodes", is_measured.then_some(summary));
     if let Some(error) = &survey.nodes_failure {
         let reason = format!("failed to probe the nodes: {}", error.reason);
-        check.add(Status::Error, &error.object, reason, "run `gantry doctor` again");
+        check.add(
+            Status::Error,
+            &error.object,
+            reason,
+            hint!("run {} again", Remedy::Doctor),
+        );
     }
     if let Some(best) = survey.best().filter(|best| best.reply.nodes_skipped > 0) {
         let reason = format!("nodes not probed for lack of time: {}", best.reply.nodes_skipped);
-        let remedy = "repair or remove the members that do not respond, and run `gantry doctor` again";
+        let remedy = hint!(
+            "repair or remove the members that do not respond, and run {} again",
+            Remedy::Doctor
+        );
         check.add(Status::Warning, "cluster", reason, remedy);
     }
     if survey.best().is_some_and(|best| best.reply.is_ingress_unserved) {
@@ -145,7 +156,10 @@ pub fn nodes(survey: &Survey) -> Check {
             check.add(Status::Error, &name, "runs, but has no session with the leader", remedy);
         }
         for condition in node.conditions.iter().filter(|_| node.down_since_ms.is_none()) {
-            let remedy = format!("`gantry explain {}` has the effect and the remedy", node.name);
+            let remedy = hint!(
+                "{} has the effect and the remedy",
+                Remedy::ExplainNode(node.name.clone())
+            );
             check.add(Status::Warning, &name, condition.as_str(), remedy);
         }
     }

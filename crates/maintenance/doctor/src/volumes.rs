@@ -1,7 +1,8 @@
 //! Checks the copies, the backups and the standby copies of volumes.
 
 use gantry_model::notification::AlertKind;
-use gantry_model::{DurationMs, Timestamp, plural};
+use gantry_model::{DurationMs, Hint, Remedy, RemedyTarget, Timestamp, hint, plural};
+use gantry_proto::Convert;
 use gantry_proto::api::{BackupObstacle, VolumeDiagnosis, VolumeProtection};
 
 use crate::age;
@@ -84,7 +85,12 @@ pub fn volumes(survey: &Survey) -> Check {
         } else {
             Status::Warning
         };
-        check.add(status, &finding.object, finding.reason.clone(), &finding.remedy);
+        let hint = Hint {
+            text: finding.remedy.clone(),
+            // The text still has the commands of remedies that only a newer server knows.
+            remedies: Vec::from_proto(finding.remedies.clone()).unwrap_or_default(),
+        };
+        check.add(status, &finding.object, finding.reason.clone(), hint);
     }
     for volume in &best.reply.volumes {
         add_findings(&mut check, volume, now);
@@ -93,16 +99,21 @@ pub fn volumes(survey: &Survey) -> Check {
 }
 
 fn add_findings(check: &mut Check, volume: &VolumeDiagnosis, now: Timestamp) {
-    const STANDBY_REMEDY: &str =
-        "check that a second node is ready, has space and may run the service; see `gantry events`";
+    const STANDBY_REMEDY: &str = "check that a second node is ready, has space and may run the service";
     let Some(protection) = &volume.protection else { return };
     let ago = |at: Option<u64>| at.map_or_else(|| "never".to_string(), |at| age::ago(now, Timestamp(at)));
     let name = &volume.name;
     let node = &protection.standby_node;
     let success = ago(protection.backed_up_at_ms);
     let failure = ago(protection.backup_failed_at_ms);
-    let retry = || format!("`gantry events` has the reason; after fixing it, run `gantry volume backup {name}`");
-    let standby = |reason: String| (reason, STANDBY_REMEDY.to_string());
+    let retry = || {
+        hint!(
+            "{} has the reason; after fixing it, run {}",
+            Remedy::Events,
+            back_up(name)
+        )
+    };
+    let standby = |reason: String| (reason, hint!("{STANDBY_REMEDY}; see {}", Remedy::Events));
     let is_blocked = protection.backup_obstacle() != BackupObstacle::Unspecified;
     for finding in VolumeProblem::of(protection, now) {
         let (reason, remedy) = match finding {
@@ -114,12 +125,17 @@ fn add_findings(check: &mut Check, volume: &VolumeDiagnosis, now: Timestamp) {
             VolumeProblem::BackupOverdue => (format!("a backup is overdue; last success: {success}"), retry()),
             VolumeProblem::CheckFailed if protection.is_repository_damaged => (
                 "its snapshots are damaged, and new ones may share the damaged data".to_string(),
-                "`gantry events` has the details; keep the repository, and set x-gantry.backup.to to a new location"
-                    .to_string(),
+                hint!(
+                    "{} has the details; keep the repository, and set x-gantry.backup.to to a new location",
+                    Remedy::Events
+                ),
             ),
             VolumeProblem::CheckFailed => (
                 "its snapshots could not be checked".to_string(),
-                "`gantry events` has the reason; the check is repeated every 5 minutes".to_string(),
+                hint!(
+                    "{} has the reason; the check is repeated every 5 minutes",
+                    Remedy::Events
+                ),
             ),
             VolumeProblem::StandbyMissing if node.is_empty() => standby("has no standby copy".to_string()),
             VolumeProblem::StandbyMissing if volume.has_standby_failure => {
@@ -127,7 +143,7 @@ fn add_findings(check: &mut Check, volume: &VolumeDiagnosis, now: Timestamp) {
             }
             VolumeProblem::StandbyMissing => (
                 format!("the first standby copy to node {node} is not complete"),
-                "wait until `gantry volume ls` shows its age".to_string(),
+                "wait until `gantry volume ls` shows its age".into(),
             ),
             VolumeProblem::StandbyStale => {
                 let taken = ago(protection.standby_taken_at_ms);
@@ -146,14 +162,22 @@ fn add_findings(check: &mut Check, volume: &VolumeDiagnosis, now: Timestamp) {
 }
 
 /// Returns the reason and the remedy. `--new-repository` is not offered, because it is wrong while a share is merely unmounted.
-fn describe_obstacle(obstacle: BackupObstacle, name: &str) -> (String, String) {
-    let remount = || format!("mount the share or put the repository back, then run `gantry volume backup {name}`");
+fn describe_obstacle(obstacle: BackupObstacle, name: &str) -> (String, Hint) {
+    let remount = || hint!("mount the share or put the repository back, then run {}", back_up(name));
     let (reason, remedy) = match obstacle {
         BackupObstacle::NewVolume => (
             "is new and is not backed up: its snapshots are of an earlier volume with this name",
-            format!(
-                "run `gantry volume restore {name}` to get the earlier data back (the new data remains for 24 hours), \
-                 or `gantry volume backup {name} --new-volume` to continue with the new data (the snapshots remain)"
+            hint!(
+                "run {} to get the earlier data back (the new data remains for 24 hours), \
+                 or {} to continue with the new data (the snapshots remain)",
+                Remedy::RestoreVolume {
+                    volume: target(name),
+                    force: false
+                },
+                Remedy::BackUpVolume {
+                    volume: target(name),
+                    is_new: true
+                }
             ),
         ),
         BackupObstacle::OtherRepository => ("is not backed up: its repository was replaced by another", remount()),
@@ -162,4 +186,17 @@ fn describe_obstacle(obstacle: BackupObstacle, name: &str) -> (String, String) {
         }
     };
     (reason.to_string(), remedy)
+}
+
+fn back_up(name: &str) -> Remedy {
+    Remedy::BackUpVolume {
+        volume: target(name),
+        is_new: false,
+    }
+}
+
+/// Refers to the volume of a diagnosis, whose name is `NAMESPACE/NAME`.
+fn target(qualified: &str) -> RemedyTarget {
+    let (namespace, name) = qualified.split_once('/').unwrap_or(("", qualified));
+    RemedyTarget::new(namespace, name)
 }

@@ -116,10 +116,10 @@ function Entries(props: { entries: Entry[]; stored?: Record<string, Uint8Array>;
 }
 
 /** `gantry config create` or `gantry secret create`. */
-export function CreateDataDialog(props: Closable & { kind: DataKind; namespace: string; name?: string }) {
+export function CreateDataDialog(props: Closable & { kind: DataKind; namespace: string }) {
   const { kind, onClose } = props;
   const [namespace, setNamespace] = useState(props.namespace);
-  const [name, setName] = useState(props.name ?? "");
+  const [name, setName] = useState("");
   const [dataType, setDataType] = useState("");
   const [entries, setEntries] = useState<Entry[]>([{ id: 0, key: DEFAULT_KEY }]);
   const mayShare = useCan("create", `${kind}s`, SHARED.namespace);

@@ -72,7 +72,7 @@ export function ExplanationNotice({ title, ...subject }: Subject & { title?: Rea
       }
       actions={isCut && <ExplainButton {...subject} label="All reasons" />}
     >
-      {data && <Reasons namespace={subject.namespace} reply={data} limit={NOTICE_REASONS_MAX} />}
+      {data && <Reasons reply={data} limit={NOTICE_REASONS_MAX} />}
       {error && `No explanation is available: ${error.message}`}
     </Notice>
   );
@@ -100,7 +100,7 @@ function ExplanationDialog({ onClose, ...subject }: Subject & { onClose: () => v
       <Loaded query={query} rows={3}>
         {(reply) => (
           <Notice tone={toneOf(subject.status)} title={capitalize(reply.summary)}>
-            <Reasons namespace={subject.namespace} reply={reply} />
+            <Reasons reply={reply} />
           </Notice>
         )}
       </Loaded>
@@ -111,15 +111,7 @@ function ExplanationDialog({ onClose, ...subject }: Subject & { onClose: () => v
   );
 }
 
-function Reasons({
-  reply: { summary, reasons, hint },
-  namespace,
-  limit,
-}: {
-  namespace: string;
-  reply: ExplainReply;
-  limit?: number;
-}) {
+function Reasons({ reply: { summary, reasons, hint, remedies }, limit }: { reply: ExplainReply; limit?: number }) {
   const further = reasons.filter((reason) => !summary.endsWith(reason)).slice(0, limit);
   return (
     <div className="reasons">
@@ -135,7 +127,7 @@ function Reasons({
           <strong>Next step:</strong> <Prose text={hint} />
         </p>
       )}
-      <NextSteps hint={hint} namespace={namespace} />
+      <NextSteps remedies={remedies} />
     </div>
   );
 }

@@ -129,7 +129,7 @@ function Remaining({ node }: { node: string }) {
           <Prose text={data.hint} />
         </p>
       )}
-      <NextSteps hint={data.hint} />
+      <NextSteps remedies={data.remedies} />
     </Notice>
   );
 }

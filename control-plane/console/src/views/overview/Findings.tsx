@@ -92,7 +92,7 @@ function Check({ check: { name, status, summary, findings, findingsOmitted } }: 
       <span className="check-name">{name === "mtu" ? "MTU" : formatConstant(name)}</span>
       <div className="grow problem">
         {findings.length === 0 && <span className="muted">{summary}</span>}
-        {findings.map(({ object, reason, remedy }, index) => (
+        {findings.map(({ object, reason, remedy, remedies }, index) => (
           <div key={index}>
             <p>
               {object && `${object}: `}
@@ -101,7 +101,7 @@ function Check({ check: { name, status, summary, findings, findingsOmitted } }: 
             <p className="muted">
               <Prose text={remedy} />
             </p>
-            <NextSteps hint={remedy} />
+            <NextSteps remedies={remedies} />
           </div>
         ))}
         {findingsOmitted > 0 && (

@@ -54,7 +54,7 @@ export function Problems({ overview }: { overview: Overview }) {
   );
 }
 
-function Item({ problem: { kind, namespace, name, status, sinceMs, hint } }: { problem: Problem }) {
+function Item({ problem: { kind, namespace, name, status, sinceMs, hint, remedies } }: { problem: Problem }) {
   const isInterrupted = Boolean(useStore(staleness)) && hasQuorum.get();
   const tone = toneOf(status);
   const Icon = TONE_ICONS[tone];
@@ -77,7 +77,7 @@ function Item({ problem: { kind, namespace, name, status, sinceMs, hint } }: { p
             <Prose text={hint} />
           </p>
         )}
-        <NextSteps hint={hint} namespace={namespace} />
+        <NextSteps remedies={remedies} />
       </div>
     </li>
   );

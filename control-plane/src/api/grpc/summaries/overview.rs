@@ -4,7 +4,8 @@ use gantry_auth::Scope;
 use gantry_auth::resource::{NODES, SERVICES};
 use gantry_auth::verb::WATCH;
 use gantry_model::object::{ConditionKind, Node, NodeCondition, NodeStatus, Service};
-use gantry_model::{ApiError, ServiceId};
+use gantry_model::{ApiError, Remedy, ServiceId, hint};
+use gantry_proto::Convert;
 use gantry_proto::api::{
     self, ClusterStatusReply, ComputeAmount, Kind, Overview, Problem, ReplicaCounts, ServerStatus, SummaryCondition,
 };
@@ -108,7 +109,7 @@ fn server_problem(cluster: &ClusterStatusReply, server: &ServerStatus) -> Option
             "lagging",
             "it does not keep up with the log",
         );
-        (status, "check its disk and its network".to_string())
+        (status, "check its disk and its network".into())
     } else if server.reachable {
         return None;
     } else {
@@ -118,16 +119,17 @@ fn server_problem(cluster: &ClusterStatusReply, server: &ServerStatus) -> Option
             0 => "it does not respond, and the loss of another voter would end the quorum",
             _ => "it does not respond",
         };
-        let hint = format!(
-            "start it; if it is lost for good, run `gantry cluster remove {}`",
-            server.id
+        let hint = hint!(
+            "start it; if it is lost for good, run {}",
+            Remedy::RemoveServer(server.id.clone())
         );
         (Status::new(SummaryCondition::Failed, "down", reason), hint)
     };
     Some(Problem {
         name: format!("Server {}", server.address),
         status: Some(status.message()),
-        hint,
+        hint: hint.text,
+        remedies: hint.remedies.to_proto(),
         ..Problem::default()
     })
 }
@@ -160,6 +162,7 @@ fn pause_problem(state: &State) -> Option<Problem> {
         status: Some(Status::new(SummaryCondition::Degraded, "paused", reason).message()),
         since_ms: recovery.at.millis(),
         hint: "`gantry cluster status` shows what it waits for".to_string(),
+        remedies: Vec::new(),
     })
 }
 
@@ -171,9 +174,9 @@ fn node_problem(state: &State, node: &Node) -> Problem {
         }
         (NodeStatus::Ready, None) | (NodeStatus::Down, _) => (
             node.status_since.millis(),
-            format!(
-                "check the machine, its network and its agent; if it is lost for good, run `gantry node rm {}`",
-                node.name
+            hint!(
+                "check the machine, its network and its agent; if it is lost for good, run {}",
+                Remedy::remove_node(&node.name)
             ),
         ),
     };
@@ -183,7 +186,8 @@ fn node_problem(state: &State, node: &Node) -> Problem {
         name: node.name.clone(),
         status: Some(Status::of_node(state, node).message()),
         since_ms,
-        hint,
+        hint: hint.text,
+        remedies: hint.remedies.to_proto(),
     }
 }
 
@@ -195,12 +199,14 @@ fn service_problem(state: &State, service: &Service) -> Problem {
         unconverged.or(status.condition(ConditionKind::RolledBack))
     });
     let diagnosis = gantry_reconcile::explain(state, Target::Service(service.id));
+    let hint = diagnosis.map(|diagnosis| diagnosis.hint).unwrap_or_default();
     Problem {
         kind: Kind::Service.into(),
         namespace: service.namespace.to_string(),
         name: service.name.to_string(),
         status: Some(Status::of_service(state, service).message()),
         since_ms: since.map_or(0, |condition| condition.since.millis()),
-        hint: diagnosis.map(|diagnosis| diagnosis.hint).unwrap_or_default(),
+        hint: hint.text,
+        remedies: hint.remedies.to_proto(),
     }
 }

@@ -18,6 +18,7 @@ mod ingress;
 mod node;
 mod objects;
 mod records;
+mod remedy;
 mod resource;
 mod service;
 mod service_spec;

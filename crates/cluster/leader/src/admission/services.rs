@@ -159,7 +159,7 @@ fn find_writable<'a>(state: &'a State, namespace: &Name, name: &Name) -> Result<
 fn still_deleting(state: &State, service: &Service) -> ApiError {
     let error = |code, reason: &str| ApiError::new(code, service.object(), format!("is being deleted: {reason}"));
     match deletion_blocker(state, service) {
-        Some((reason, hint)) => error(ErrorCode::Conflict, &reason).hint(hint),
+        Some((reason, hint)) => error(ErrorCode::Conflict, &reason).hint(hint.text),
         None => error(ErrorCode::Unavailable, "its replicas are still stopping").hint("try again in a few seconds"),
     }
 }

@@ -61,7 +61,7 @@ fn hint_does_not_recommend_a_rollback() {
     let cluster = paused_migration();
     let diagnosis = explain(&cluster.state, Target::Service(cluster.service("migrate").id)).expect("it exists");
     assert_eq!(
-        diagnosis.hint,
+        diagnosis.hint.text,
         "see `gantry logs shop/migrate`, fix the cause and apply again"
     );
 }

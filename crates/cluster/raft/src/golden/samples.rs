@@ -25,8 +25,8 @@ use gantry_model::spec::{
     ProbeAction, ServiceSpec, SharedMount, SharedVolume,
 };
 use gantry_model::{
-    ByteSize, Bytes64, DataId, Digest, DurationMs, MoveId, Name, NodeId, ObjectRef, QualifiedName, ReplicaId, ServerId,
-    ServiceId, Timestamp, TokenId, Uid,
+    ByteSize, Bytes64, DataId, Digest, DurationMs, MoveId, Name, NodeId, ObjectRef, QualifiedName, Remedy, ReplicaId,
+    ServerId, ServiceId, Timestamp, TokenId, Uid,
 };
 use gantry_state::{Claim, Key, NewEvent, Object, Op, Precondition, RegistryObject, Transaction};
 use serde::de::DeserializeOwned;
@@ -471,6 +471,7 @@ fn operations() -> Vec<Op> {
     let explanation = Some(Arc::new(Explanation {
         summary: "placed".to_string(),
         hint: "none".to_string(),
+        remedies: vec![Remedy::abandon_node("alpha")],
         reason: Some(WaitReason::Unschedulable),
         rejections: vec![NodeRejection {
             filter: Filter::Cpu,

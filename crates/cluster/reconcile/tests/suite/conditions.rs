@@ -293,7 +293,7 @@ fn a_crash_loop_is_explained_between_its_crashes() {
     let after = |seconds| explain_recent_restart(&world.state, id, now.after(DurationMs::secs(seconds)));
     let (reason, hint) = after(3).expect("it is recent");
     assert_eq!(reason, "web.1: exited with code 2, restarted 4 times, last 3s ago");
-    assert_eq!(hint, "see `gantry logs shop/web.1`");
+    assert_eq!(hint.text, "see `gantry logs shop/web.1`");
     assert_eq!(after(601), None);
 }
 
@@ -309,7 +309,7 @@ fn hint_names_the_failed_init_container() {
         observed.containers = vec![crashed_helper(0, now)].into();
     });
     let diagnosis = explain(&world.state, Target::Replica(replica)).expect("it exists");
-    assert_eq!(diagnosis.hint, "see `gantry logs shop/web.1 --container helper`");
+    assert_eq!(diagnosis.hint.text, "see `gantry logs shop/web.1 --container helper`");
 }
 
 #[test]

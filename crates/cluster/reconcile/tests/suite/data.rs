@@ -8,7 +8,7 @@ use gantry_model::spec::{
     Delivery, Mode, Mount, MountKind, ProjectMount, ServiceAffinity, ServiceAffinityRule, ServiceSpec, StartOrder,
     Stateful, UpdateOrder, VolumeDevice, VolumeRule,
 };
-use gantry_model::{DurationMs, Name, NodeId, ServiceId, Timestamp};
+use gantry_model::{DurationMs, Name, NodeId, Remedy, ServiceId, Timestamp};
 use gantry_reconcile::{
     Target, check_volumes, deletion_blocker, demand_of_new_slot, explain, host_path_warnings, remaining, rollback_to,
 };
@@ -249,7 +249,7 @@ fn explanation_names_the_node_with_abandoned_data() {
             .any(|reason| reason.contains("here the replica started with")),
         "{diagnosis:?}"
     );
-    assert!(diagnosis.hint.contains("volumes: stay"), "{diagnosis:?}");
+    assert!(diagnosis.hint.text.contains("volumes: stay"), "{diagnosis:?}");
 }
 
 #[test]
@@ -268,7 +268,7 @@ fn volume_outlives_its_service_while_its_node_is_down() {
         diagnosis.summary.contains("pinned by volume shop_data"),
         "{diagnosis:?}"
     );
-    assert!(diagnosis.hint.contains("--abandon-volumes"), "{diagnosis:?}");
+    assert!(diagnosis.hint.text.contains("--abandon-volumes"), "{diagnosis:?}");
     assert_eq!(world.state.volumes_pinned_to(home).count(), 1);
     world.edit_node(home, |node| node.status = NodeStatus::Ready);
     world.rounds(6);
@@ -527,7 +527,7 @@ fn deleting_a_pinned_exclusive_service_waits_for_its_unreachable_node() {
     let (reason, hint) = deletion_blocker(&world.state, service).expect("its node is down");
     let name = &world.state.node(home).expect("it exists").name;
     assert!(reason.starts_with(&format!("waiting for node {name},")), "{reason}");
-    assert!(hint.contains(&format!("node rm --abandon-volumes {name}")), "{hint}");
+    assert_eq!(hint.remedies, [Remedy::abandon_node(name.as_str())]);
     let why = explain(&world.state, Target::Service(id)).expect("it exists");
     assert!(why.summary.ends_with(&reason) && why.hint == hint, "{why:?}");
     world.remove_node(home);
@@ -755,6 +755,6 @@ fn project_directory_on_a_removed_node_is_explained_without_its_constraint() {
         let reason = format!("./data was on node {node}, which was removed");
         let lines = why.reasons.iter().chain([&why.summary]);
         assert_eq!(lines.filter(|line| line.contains(&reason)).count(), 1, "{why:?}");
-        assert!(why.hint.contains("`gantry delete`"), "{why:?}");
+        assert!(why.hint.text.contains("`gantry delete`"), "{why:?}");
     }
 }

@@ -375,7 +375,7 @@ fn stalled_rollout_completes_with_failure_action_continue() {
 /// Returns the hint that `gantry explain` shows.
 fn hint(world: &World, service: ServiceId) -> String {
     let diagnosis = explain(&world.state, Target::Service(service));
-    diagnosis.expect("the service exists").hint
+    diagnosis.expect("the service exists").hint.text
 }
 
 #[test]

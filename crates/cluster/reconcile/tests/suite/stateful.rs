@@ -175,7 +175,7 @@ fn exclusive_successor_waits_for_fencing() {
     world.edit_node(node, |node| node.status = NodeStatus::Down);
     let why = |world: &World| {
         let diagnosis = explain(&world.state, Target::Service(id)).expect("it exists");
-        format!("{} {}", diagnosis.reasons.join("; "), diagnosis.hint)
+        format!("{} {}", diagnosis.reasons.join("; "), diagnosis.hint.text)
     };
     world.rounds(6);
     assert!(

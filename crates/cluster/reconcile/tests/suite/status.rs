@@ -82,7 +82,7 @@ fn unschedulable_replica_reports_its_shortfall() {
         "{text}"
     );
     assert_eq!(
-        diagnosis.hint,
+        diagnosis.hint.text,
         "lower the reservation to at most 4 GiB, or add a larger node"
     );
     assert_eq!(converged(&world.state, id).message, diagnosis.summary);
@@ -124,7 +124,7 @@ fn oom_kill_is_explained() {
     assert_eq!(diagnosis.summary, "failed on node alpha");
     assert_eq!(diagnosis.reasons[0], "gave up after 3 restarts");
     assert_eq!(diagnosis.reasons[1], "OOM-killed (exit code 137), restarted 3 times");
-    assert_eq!(diagnosis.hint, "raise the memory limit");
+    assert_eq!(diagnosis.hint.text, "raise the memory limit");
     let progress = converged(&world.state, id);
     assert!(
         progress.failed && progress.message.contains("gave up after 3 restarts"),

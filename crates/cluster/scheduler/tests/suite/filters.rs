@@ -3,7 +3,7 @@
 use gantry_model::object::{Availability, ImageRecord, Node, NodeCondition, NodeStatus};
 use gantry_model::phase::Phase;
 use gantry_model::spec::{GenericResource, ServiceSpec, Toleration, VolumeRule};
-use gantry_model::{ByteSize, MilliCpu, NodeId};
+use gantry_model::{ByteSize, MilliCpu, NodeId, Remedy};
 use gantry_scheduler::SchedulerCache;
 use gantry_state::Object;
 
@@ -261,6 +261,7 @@ fn hint_suggests_activating_the_only_allowed_node() {
     let why = decisions[0].result.as_ref().expect_err("its node is drained");
     assert!(why.summary.ends_with("1 node is drained"), "{why}");
     assert_eq!(why.hint, "activate n3 with `gantry node activate n3`, or add a node");
+    assert_eq!(why.remedies, [Remedy::ActivateNode("n3".to_string())]);
 }
 
 #[test]
@@ -396,6 +397,7 @@ fn the_hint_for_a_pinned_replica_leads_to_the_fault_of_its_node() {
         let decisions = cache.place(&[pinned], NOW);
         let why = decisions[0].result.as_ref().expect_err("its node takes no replicas");
         assert!(why.hint.starts_with("run `gantry explain "), "{why}");
+        assert!(matches!(why.remedies[..], [Remedy::ExplainNode(_)]), "{why:?}");
     }
 }
 

@@ -197,7 +197,7 @@ impl World {
         }
         let findings = retention::findings(&self.state);
         for finding in findings.iter().filter(|_| disputed.is_empty()) {
-            self.follow_move(&finding.remedy);
+            self.follow_move(&finding.remedy.text);
         }
         if disputed.is_empty() {
             self.follow_refusal();

@@ -75,7 +75,7 @@ pub(super) fn of(state: &State, namespace: &Resource) -> Vec<Value> {
     let mut services = state.services_in(&namespace.metadata.name);
     let failure = services.find_map(|service| {
         let (reason, hint) = deletion_blocker(state, service)?;
-        Some(format!("{}: {reason} ({hint})", service.object()))
+        Some(format!("{}: {reason} ({})", service.object(), hint.text))
     });
     let listed = |title: &str, items: &[String]| (!items.is_empty()).then(|| format!("{title}: {}", items.join(", ")));
     let findings = [

@@ -13,10 +13,10 @@
 
 use std::collections::BTreeSet;
 
-use gantry_model::NodeId;
 use gantry_model::object::{Node, Replica, VolumeFault, VolumeRecord};
 use gantry_model::spec::LocalKind;
 use gantry_model::volume_copy::CopyKind;
+use gantry_model::{Hint, NodeId, Remedy, hint};
 use gantry_reconcile::copies::{self, Located};
 use gantry_state::State;
 
@@ -31,7 +31,7 @@ pub struct Finding {
     /// What is wrong.
     pub reason: String,
     /// What to do. Its commands remove no data from a disk.
-    pub remedy: String,
+    pub remedy: Hint,
     /// Whether replicas wait because of it.
     pub is_blocking: bool,
 }
@@ -65,7 +65,7 @@ fn check_record(state: &State, successors: &Successors<'_>, record: &VolumeRecor
         return Some(Finding {
             object: object_of(record),
             reason: format!("no replica starts on it: {}", fault.summary),
-            remedy: fault.hint,
+            remedy: fault.to_hint(),
             is_blocking: true,
         });
     }
@@ -105,9 +105,9 @@ fn object_of(record: &VolumeRecord) -> String {
     format!("volume {}/{}", record.user.namespace, record.key.trim_end_matches('.'))
 }
 
-fn choose_copy(record: &VolumeRecord) -> String {
+fn choose_copy(record: &VolumeRecord) -> Hint {
     let list = copies::list_command(record);
-    format!("start any node that is missing; `{list}` lists its copies, and how to choose one")
+    hint!("start any node that is missing; `{list}` lists its copies, and how to choose one")
 }
 
 /// Reports the volumes that have the record's name on other nodes.
@@ -131,7 +131,7 @@ fn check_duplicates(state: &State, successors: &Successors<'_>, record: &VolumeR
     Some(Finding {
         object: object_of(record),
         reason: format!("has a duplicate that no service uses: {}", copies::list(&duplicates)),
-        remedy,
+        remedy: remedy.into(),
         is_blocking: false,
     })
 }
@@ -156,7 +156,8 @@ fn check_unrecorded(state: &State, node: &Node) -> Vec<Finding> {
             remedy: format!(
                 "mount the disk that has it; if the data is gone, run `gantry volume rm {name} --node {}`",
                 node.name
-            ),
+            )
+            .into(),
             is_blocking: false,
         });
     }
@@ -184,7 +185,7 @@ fn check_together(state: &State, replica: &Replica) -> Option<Finding> {
             replica.object(),
             other.kind.describe(&other.name)
         ),
-        remedy: format!("run `gantry volume move {volume} {there}`"),
+        remedy: format!("run `gantry volume move {volume} {there}`").into(),
         is_blocking: true,
     })
 }
@@ -209,7 +210,7 @@ fn check_unowned<'a>(state: &'a State, successors: &Successors<'a>) -> Vec<Findi
             remedy: format!(
                 "if its service is missing, apply its manifest; it is kept until you remove it, and `gantry volume inspect {} --node {}` shows its directory",
                 located.name, located.node.name
-            ),
+            ).into(),
             is_blocking: false,
         });
     }
@@ -234,9 +235,10 @@ fn refused_node(id: NodeId) -> Finding {
         object: format!("node {id}"),
         reason: "joined after the state that the cluster was recovered from, and may have newer replicas and volumes"
             .to_string(),
-        remedy:
-            "restart its agent with a token from `gantry cluster token create agent`; `gantry events` has its address"
-                .to_string(),
+        remedy: hint!(
+            "restart its agent with a token from `gantry cluster token create agent`; {} has its address",
+            Remedy::Events
+        ),
         is_blocking: false,
     }
 }

@@ -87,9 +87,9 @@ export function ScaleDialog(props: Closable & { namespace: string; service?: str
   const rows = (query.data?.services ?? [])
     .filter(({ name, mode }) => (service ? name === service : mode === "replicated"))
     .toSorted((a, b) => a.name.localeCompare(b.name))
-    .map(({ name, replicas: counts, status }) => {
+    .map(({ name, replicas: counts, isStopped }) => {
       // A stopped service desires no replicas, whatever its count.
-      const current = status?.label === "stopped" ? undefined : (counts?.desired ?? 0);
+      const current = isStopped ? undefined : (counts?.desired ?? 0);
       const text = texts.get(name) ?? `${current ?? ""}`;
       return { name, text, current, replicas: text === "" ? current : Number(text) };
     });

@@ -82,8 +82,8 @@ function describe({ kubernetesObject, mode, images, revision, reservation }: Ser
 
 /** Returns the newest replica that has failed the rollout or is failing now, as long as the service is impaired. */
 function failedReplica({ summary, slots, rollout }: ServiceDetail) {
-  const hasFailed = ({ id, status }: ReplicaSummary) =>
-    rollout?.failed.includes(id) || status?.condition === SummaryCondition.FAILED || status?.label === "restarting";
+  const hasFailed = ({ id, status, isRestarting }: ReplicaSummary) =>
+    rollout?.failed.includes(id) || status?.condition === SummaryCondition.FAILED || isRestarting;
   const failed = slots.flatMap(({ replicas }) => replicas).filter((one) => one.startedAtMs && hasFailed(one));
   return isProblem(summary?.status) ? failed.sort((a, b) => Number(b.createdAtMs - a.createdAtMs))[0] : undefined;
 }

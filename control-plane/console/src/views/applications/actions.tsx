@@ -41,7 +41,7 @@ export function ServiceActions({ detail, summary }: ServiceProps) {
   // Stopping needs the permission for all services of the namespace.
   const maySuspend = useCan("update", "services", namespace);
   const [, navigate] = useLocation();
-  const verb = summary.status?.label === "stopped" ? "Start" : "Stop";
+  const verb = summary.isStopped ? "Start" : "Stop";
   const hint = detail.actionsHint && `${capitalize(detail.actionsHint)}.`;
   const deletion = {
     title: `Delete ${service}?`,
@@ -104,13 +104,13 @@ function RestartEffects({ summary }: { summary: ServiceSummary }) {
   );
 }
 
-function CronActions({ summary: { namespace, name: service, status } }: { summary: ServiceSummary }) {
+function CronActions({ summary: { namespace, name: service, isSuspended } }: { summary: ServiceSummary }) {
   const control = (action: CronAction) => () =>
     call(Cluster.method.controlCronJob, { namespace, service, action }).then(showWarnings);
   const confirm = { title: `Run ${service} now?`, body: <p>A run starts outside the schedule.</p>, label: "Run" };
   return (
     <>
-      {status?.label === "suspended" ? (
+      {isSuspended ? (
         <ActionButton icon={Play} run={control(CronAction.RESUME)} done={`Resumed ${service}`}>
           Resume
         </ActionButton>

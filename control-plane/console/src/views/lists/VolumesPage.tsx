@@ -45,12 +45,11 @@ function standby({ protection, standbyFailure }: VolumeSummary) {
   );
 }
 
-function Actions({ namespace, name, protection, status }: VolumeSummary) {
+function Actions({ namespace, name, protection, isUnreachable }: VolumeSummary) {
   const mayBackUp = useCan("create", "volumes/snapshots", namespace);
   const mayReplace = useCan("update", "volumes");
   const target = { namespace, volume: name };
   const hasBackups = protection?.hasBackupPolicy === true;
-  const isUnreachable = status?.label === "unreachable";
   const isNew = protection?.backupObstacle === BackupObstacle.NEW_VOLUME;
   return (
     <>

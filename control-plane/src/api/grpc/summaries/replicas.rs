@@ -1,7 +1,7 @@
 //! The replicas of one service or node, as a list or by slot.
 
 use gantry_auth::resource::REPLICAS;
-use gantry_model::object::{Replica, Service};
+use gantry_model::object::{Replica, ReplicaStatus, Service};
 use gantry_model::phase::Desired;
 use gantry_model::{ApiError, Timestamp};
 use gantry_proto::Convert;
@@ -114,6 +114,7 @@ fn summary(state: &State, replica: &Replica) -> ReplicaSummary {
         .chain(observed.ready_since.get())
         .min();
     let stopping_at = stopping_at.filter(|at| ended_at.is_none_or(|ended| *at <= ended));
+    let is_unreachable = replica.node.is_some_and(|node| !state.is_ready(node));
     ReplicaSummary {
         id: replica.id.to_string(),
         namespace: replica.namespace.to_string(),
@@ -126,6 +127,7 @@ fn summary(state: &State, replica: &Replica) -> ReplicaSummary {
         phase: observed.phase.to_proto(),
         ready: receives_traffic(state, replica),
         restarts: observed.total_restarts(),
+        is_restarting: matches!(replica.status(is_unreachable), ReplicaStatus::Restarting(_)),
         containers: containers.map(|container| container.name.to_string()).collect(),
         created_at_ms: replica.created_at.millis(),
         started_at_ms: started_at.map(Timestamp::millis),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use gantry_auth::resource::SERVICES;
-use gantry_model::object::Service;
+use gantry_model::object::{ConditionKind, ConditionReason, Service};
 use gantry_model::spec::{Mode, ServiceSpec};
 use gantry_model::{ApiError, Name};
 use gantry_proto::Convert;
@@ -86,7 +86,16 @@ pub fn summary<'a>(state: &State, exposure: &Exposure<'a>, service: &'a Service)
         reservation: Some(reservation(spec)),
         updated_at_ms: service.updated_at.millis(),
         is_rolling_out: service.rollout.as_ref().is_some_and(|rollout| rollout.is_open()),
+        is_stopped: is_stopped(state, service),
+        is_suspended: spec.cron.as_ref().is_some_and(|cron| cron.suspend),
     }
+}
+
+fn is_stopped(state: &State, service: &Service) -> bool {
+    state
+        .status_of(service.id)
+        .and_then(|status| status.condition(ConditionKind::Converged))
+        .is_some_and(|converged| converged.holds && converged.reason == ConditionReason::Stopped)
 }
 
 /// Returns the images of the containers that are not init containers.

@@ -118,6 +118,7 @@ fn summary(state: &State, record: &VolumeRecord, status: &Status<'_>) -> Option<
         volume: Some(volume.to_proto()),
         node: node_name(state, record).to_string(),
         status: Some(status.message()),
+        is_unreachable: record.lost.is_none() && !state.is_ready(record.node),
         size_bytes: state.volume_size(record).map(|size| size.0),
         size_limit_bytes: limits.max().map(|size| size.0),
         protection: volume_backups::protection(state, record),

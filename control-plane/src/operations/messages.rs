@@ -1,7 +1,8 @@
 //! The parts that many requests and replies share: pages, and the changes of a decision.
 
 use gantry_leader::admission::{Action, Change};
-use gantry_model::ApiError;
+use gantry_model::{ApiError, ChangeDetail};
+use gantry_proto::Convert;
 use gantry_proto::api;
 use gantry_proto::api::change::Action as WireAction;
 
@@ -28,12 +29,19 @@ pub fn changes(changes: &[Change]) -> Vec<api::Change> {
         .iter()
         .map(|change| {
             let warnings: Vec<String> = change.warnings.iter().map(ToString::to_string).collect();
-            let lines = warnings.iter().map(|warning| format!("warning: {warning}"));
+            let lines = warnings
+                .iter()
+                .map(|warning| ChangeDetail::field("warning", warning).to_proto());
             api::Change {
                 action: action(change.action).into(),
                 kind: kind(change.kind).into(),
                 name: change.name.clone(),
-                details: change.details.iter().cloned().chain(lines).collect(),
+                details: change
+                    .details
+                    .iter()
+                    .map(Convert::<api::ChangeDetail>::to_proto)
+                    .chain(lines)
+                    .collect(),
                 rollout: change.rollout,
                 warnings,
             }

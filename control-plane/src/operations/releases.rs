@@ -7,7 +7,7 @@ use gantry_leader::admission::project_rollback::{self, ProjectRollback};
 use gantry_leader::admission::{Change, Decision, data_references, releases};
 use gantry_model::object::Release;
 use gantry_model::resource::Kind;
-use gantry_model::{ApiError, Name};
+use gantry_model::{ApiError, ChangeDetail, Name};
 use gantry_proto::api;
 use gantry_state::{Op, State};
 
@@ -53,11 +53,10 @@ pub async fn list(context: &Context, request: &api::ListReleasesRequest) -> Resu
     context.isolation.run(Cost::of_caller(), describe_all).await
 }
 
-/// Reduces a line of the form `FIELD: OLD -> NEW` to its field.
-fn hide_values(line: &mut String) {
-    let field = line.split_once(": ").map_or(line.as_str(), |(field, _)| field);
-    if !PUBLIC_FIELDS.contains(&field) {
-        *line = format!("{field}: changed");
+/// Reduces a detail to its field, unless that is public.
+fn hide_values(detail: &mut ChangeDetail) {
+    if !PUBLIC_FIELDS.contains(&detail.field.as_str()) {
+        *detail = ChangeDetail::field(&detail.field, "changed");
     }
 }
 

@@ -125,7 +125,10 @@ async fn kubernetes_objects_are_authorized_one_by_one_before_any_is_written() {
         changes(&planned),
         [(Action::Unchanged, "settings"), (Action::Update, "login")]
     );
-    assert_eq!(planned.changes[1].details, ["data.password: (value hidden)"]);
+    assert_eq!(
+        Vec::from_iter(planned.changes[1].details.iter().map(ToString::to_string)),
+        ["data.password: (value hidden)"]
+    );
 }
 
 fn address(api_version: &str, resource: &str, name: &str) -> api::ObjectAddress {
@@ -220,9 +223,15 @@ async fn an_object_is_edited_with_the_callers_rights_unless_the_same_field_has_c
     let renamed = edit(&admin, read, ("first", "second")).await.expect("a reply");
     error_line(&renamed, "metadata.name cannot be changed");
     let saved = edit(&admin, read, ("blue", "green")).await.expect("a reply");
-    assert_eq!(saved.changes[0].details, ["color: blue -> green"]);
+    assert_eq!(
+        Vec::from_iter(saved.changes[0].details.iter().map(ToString::to_string)),
+        ["color: blue -> green"]
+    );
     let saved = edit(&admin, read, ("small", "large")).await.expect("a reply");
-    assert_eq!(saved.changes[0].details, ["size: small -> large"]);
+    assert_eq!(
+        Vec::from_iter(saved.changes[0].details.iter().map(ToString::to_string)),
+        ["size: small -> large"]
+    );
     let conflict = edit(&admin, read, ("blue", "red")).await.expect_err("a conflict");
     assert!(
         conflict.message().contains("color was changed by someone else"),

@@ -1,6 +1,6 @@
 // What a request changes, object by object.
 
-import { Change_Action as Action, type Change } from "@proto/cluster_pb";
+import { Change_Action as Action, type Change, type ChangeDetail } from "@proto/cluster_pb";
 import { Kind } from "@proto/resources_pb";
 import { formatConstant } from "@/format";
 import { Badge, type Tone } from "./Badge";
@@ -57,24 +57,21 @@ export function Warnings({ changes }: { changes: Change[] }) {
 }
 
 /** The changed fields of one object. */
-export function Details({ details }: { details: string[] }) {
+export function Details({ details }: { details: ChangeDetail[] }) {
   return details.length > 0 && <div className="details mono">{details.map(toDetail)}</div>;
 }
 
 /** Colours the parts of `FIELD: OLD -> NEW` or `FIELD: VALUE`. */
-function toDetail(detail: string, index: number) {
-  const [, field = "", value = detail] = /^(\S+: )(.*)$/s.exec(detail) ?? [];
-  const [before, after, ...rest] = value.split(" -> ");
-  const isChange = after !== undefined && rest.length === 0;
+function toDetail({ field, before, text }: ChangeDetail, index: number) {
   return (
     <p key={index}>
-      <span className="muted">{field}</span>
-      {isChange ? (
+      <span className="muted">{field && `${field}: `}</span>
+      {before !== undefined ? (
         <>
-          <span className="tone-bad toned">{before}</span> → <span className="tone-ok toned">{after}</span>
+          <span className="tone-bad toned">{before}</span> → <span className="tone-ok toned">{text}</span>
         </>
       ) : (
-        value
+        text
       )}
     </p>
   );

@@ -23,7 +23,7 @@ x-reached:
   Resources/List: the agent runs
   Resources/Watch: <hidden>
   Cluster/ListEvents: (value hidden)
-  Cluster/ListReleases: ": changed"
+  Cluster/ListReleases: changed
   Cluster/WatchWorkloads: <hidden>
   Summaries/WatchService: <hidden>
   Summaries/WatchRoutes: gets the requests for

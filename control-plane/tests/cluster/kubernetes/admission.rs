@@ -80,7 +80,7 @@ async fn the_releases_of_a_project_respect_admission_and_roles() {
         let second = &reply.expect("it may list services").into_inner().releases[1];
         let variable = format!("container.environment.KEY: {values}");
         assert_eq!(
-            second.changes[0].details,
+            Vec::from_iter(second.changes[0].details.iter().map(ToString::to_string)),
             [variable.as_str(), "mode.replicated.replicas: 2 -> 1"]
         );
         assert_eq!(second.author, "editor");

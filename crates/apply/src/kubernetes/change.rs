@@ -1,6 +1,7 @@
 //! What an apply or a deletion does to one object.
 
 use gantry_kube_objects::KubeKind;
+use gantry_model::ChangeDetail;
 use gantry_proto::api::change::Action;
 use serde_json::Value;
 
@@ -25,7 +26,7 @@ pub struct Change<'a> {
     /// What happens to it.
     pub action: Action,
     /// One line per changed field.
-    pub details: Vec<String>,
+    pub details: Vec<ChangeDetail>,
 }
 
 impl<'a> Change<'a> {
@@ -53,7 +54,7 @@ impl<'a> Change<'a> {
     }
 }
 
-fn compare(path: &str, (old, new): (&Value, &Value), is_secret: bool, lines: &mut Vec<String>) {
+fn compare(path: &str, (old, new): (&Value, &Value), is_secret: bool, lines: &mut Vec<ChangeDetail>) {
     if old == new || IGNORED.contains(&path) {
         return;
     }
@@ -77,8 +78,8 @@ fn compare(path: &str, (old, new): (&Value, &Value), is_secret: bool, lines: &mu
             }
         }
         // Annotations may contain a copy of the data.
-        _ if is_secret => lines.push(format!("{path}: (value hidden)")),
-        _ => lines.push(format!("{path}: {} -> {}", show(old), show(new))),
+        _ if is_secret => lines.push(ChangeDetail::field(path, "(value hidden)")),
+        _ => lines.push(ChangeDetail::changed(path, show(old), show(new))),
     }
 }
 

@@ -3,7 +3,7 @@
 use gantry_client::{KubernetesRequest, KubernetesResponse};
 use gantry_kube_objects::Json as _;
 use gantry_kube_objects::KubeKind;
-use gantry_model::ApiError;
+use gantry_model::{ApiError, ChangeDetail};
 use gantry_proto::api::change::Action;
 use serde_json::{Value, json};
 
@@ -140,7 +140,10 @@ impl<'s> Session<'s> {
                 } else {
                     Action::Create
                 },
-                details: vec![format!("(the cluster can check it once {} is applied)", other.title())],
+                details: vec![ChangeDetail::note(format!(
+                    "(the cluster can check it once {} is applied)",
+                    other.title()
+                ))],
             });
         }
         Ok(preview)

@@ -3,6 +3,7 @@
 use gantry_apply::kubernetes::{Change, Object, Report, Session, parse, validate};
 use gantry_compose::{Severity, Source};
 use gantry_model::ApiError;
+use gantry_proto::Convert;
 use gantry_proto::api::{ManifestChange, ManifestFormat, ManifestReply, ManifestRequest};
 
 use super::loopback::Loopback;
@@ -96,7 +97,7 @@ pub(super) fn change(change: Change<'_>) -> ManifestChange {
         kind: change.object.kind().to_string(),
         namespace: change.object.namespace.clone(),
         name: change.object.name().to_string(),
-        details: change.details,
+        details: change.details.to_proto(),
         rollout: false,
     }
 }

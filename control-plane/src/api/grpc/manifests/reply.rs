@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use gantry_compose::{Diagnostic, Severity};
+use gantry_model::ChangeDetail;
+use gantry_proto::Convert;
 use gantry_proto::api::manifest_diagnostic::Severity as WireSeverity;
 use gantry_proto::api::{
     ManifestChange, ManifestDiagnostic, ManifestFormat, ManifestReply, PlannedPlacement, TextRange,
@@ -57,7 +59,9 @@ impl Reply {
         for change in &mut self.changes {
             if let Some(more @ 1..) = change.details.len().checked_sub(DETAILS_MAX) {
                 change.details.truncate(DETAILS_MAX);
-                change.details.push(format!("and {more} more"));
+                change
+                    .details
+                    .push(ChangeDetail::note(format!("and {more} more")).to_proto());
             }
         }
         ManifestReply {

@@ -11,6 +11,7 @@ mod macros;
 
 mod assignment;
 mod build;
+mod change_detail;
 mod container;
 mod environment;
 mod frontend;

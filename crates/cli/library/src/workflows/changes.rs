@@ -9,9 +9,10 @@ pub fn changes_json(changes: &[Change]) -> Vec<Value> {
     changes
         .iter()
         .map(|change| {
+            let details: Vec<String> = change.details.iter().map(ToString::to_string).collect();
             json!({
                 "action": action_name(change.action()), "kind": kind_name(change), "name": change.name,
-                "details": change.details, "rollout": change.rollout,
+                "details": details, "rollout": change.rollout,
             })
         })
         .collect()

@@ -6,7 +6,7 @@ use gantry_env::Env;
 use gantry_model::object::Service;
 use gantry_model::resource::OwnerReference;
 use gantry_model::spec::{Application, Mode, ServiceSpec};
-use gantry_model::{ApiError, Name};
+use gantry_model::{ApiError, ChangeDetail, Name};
 use gantry_state::{Claimant, State};
 
 use super::deletion::delete_service;
@@ -162,7 +162,7 @@ pub(super) fn finish(mut builder: TransactionBuilder<'_>) -> Result<Decision, Ap
         if let Some(change) = decision.changes.iter_mut().find(is_own)
             && (change.action == Action::Create || change.rollout)
         {
-            change.details.push(line);
+            change.details.push(ChangeDetail::note(line));
         }
     }
     Ok(decision)

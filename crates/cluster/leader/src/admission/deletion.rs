@@ -6,7 +6,7 @@ use gantry_env::Env;
 use gantry_model::event::EventKind;
 use gantry_model::object::Service;
 use gantry_model::resource::{Kind, Resource};
-use gantry_model::{ApiError, Name};
+use gantry_model::{ApiError, ChangeDetail, Name};
 use gantry_state::{Key, Op, State};
 
 use super::{Action, Change, Decision, TransactionBuilder, data, lifecycle, releases, volume_policies, workload};
@@ -154,7 +154,7 @@ pub(crate) fn delete_service(builder: &mut TransactionBuilder<'_>, mut service: 
         why.unwrap_or_default().to_string(),
     );
     builder.changes.push(Change {
-        details: vec![why.unwrap_or("deleted").to_string()],
+        details: vec![ChangeDetail::note(why.unwrap_or("deleted"))],
         ..Change::new(Action::Delete, "service", &service.name)
     });
     service.deleting = true;

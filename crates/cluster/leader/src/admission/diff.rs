@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::spec::{Container, Delivery, Mode, Mount, MountKind, ServiceSpec, VolumePolicy};
-use gantry_model::{DataId, plural};
+use gantry_model::{ChangeDetail, DataId, plural};
 use serde_json::{Value, json};
 
 /// Maximum length of a displayed value. Longer values are truncated.
@@ -16,7 +16,7 @@ const CONTEXT_LENGTH: usize = 20;
 const DIGEST_LENGTH: usize = 12;
 
 /// Lines such as `container.image: web:v1 -> web:v2`, in order of field.
-pub fn lines(from: &ServiceSpec, to: &ServiceSpec) -> Vec<String> {
+pub fn lines(from: &ServiceSpec, to: &ServiceSpec) -> Vec<ChangeDetail> {
     let mut from = from.clone();
     let mut to = to.clone();
     // The pulls that these settings cause are listed instead.
@@ -29,7 +29,7 @@ pub fn lines(from: &ServiceSpec, to: &ServiceSpec) -> Vec<String> {
     let earlier = take_versions(&mut from);
     for (label, versions) in take_versions(&mut to) {
         if earlier.get(&label).is_some_and(|earlier| *earlier != versions) {
-            lines.push(format!("{label}: new content"));
+            lines.push(ChangeDetail::field(label, "new content"));
         }
     }
     walk(
@@ -44,24 +44,26 @@ pub fn lines(from: &ServiceSpec, to: &ServiceSpec) -> Vec<String> {
     };
     walk("", &from, &to, &mut lines);
     if lines.is_empty() && is_reordered {
-        lines.push("mounts: reordered".to_string());
+        lines.push(ChangeDetail::field("mounts", "reordered"));
     }
     lines.sort();
     lines
 }
 
 /// Returns `details`, which include the [`lines`] of two specs, without the confidential texts of either.
-pub fn concealed(from: &ServiceSpec, to: &ServiceSpec, details: &[String]) -> Vec<String> {
+pub fn concealed(from: &ServiceSpec, to: &ServiceSpec, details: &[ChangeDetail]) -> Vec<ChangeDetail> {
     if from.confidential.is_empty() && to.confidential.is_empty() {
         return details.to_vec();
     }
     let full = BTreeSet::from_iter(lines(from, to));
     let public = BTreeSet::from_iter(lines(&from.concealed_with(to), &to.concealed_with(from)));
-    let conceal = |line: &String| match line.split_once(": ") {
-        Some((path, _)) if full.contains(line) && !public.contains(line) => format!("{path}: (value hidden)"),
-        _ => line.clone(),
-    };
-    details.iter().map(conceal).collect()
+    let mut details = details.to_vec();
+    for detail in &mut details {
+        if full.contains(detail) && !public.contains(detail) {
+            *detail = ChangeDetail::field(&detail.field, "(value hidden)");
+        }
+    }
+    details
 }
 
 fn mount_targets(spec: &ServiceSpec) -> Vec<&str> {
@@ -210,7 +212,7 @@ fn take_project_mounts(spec: &mut ServiceSpec) -> Value {
     )
 }
 
-fn walk(path: &str, from: &Value, to: &Value, lines: &mut Vec<String>) {
+fn walk(path: &str, from: &Value, to: &Value, lines: &mut Vec<ChangeDetail>) {
     match (from, to) {
         (Value::Object(left), Value::Object(right)) => {
             let keys = left.keys().chain(right.keys().filter(|key| !left.contains_key(*key)));
@@ -230,7 +232,7 @@ fn walk(path: &str, from: &Value, to: &Value, lines: &mut Vec<String>) {
         (Value::Object(_), Value::Null) if path.starts_with("volumes.") => walk(path, from, &json!({}), lines),
         (left, right) if left != right => {
             let (left, right) = differing(&text(left), &text(right));
-            lines.push(format!("{path}: {left} -> {right}"));
+            lines.push(ChangeDetail::changed(path, left, right));
         }
         _ => {}
     }
@@ -309,7 +311,10 @@ mod tests {
                 .push(serde_json::from_value(mount).expect("a mount"));
             spec
         };
-        assert_eq!(lines(&mounting(1), &mounting(2)), ["config nginx: new content"]);
+        assert_eq!(
+            lines(&mounting(1), &mounting(2)),
+            [ChangeDetail::field("config nginx", "new content")]
+        );
     }
 
     #[test]
@@ -331,7 +336,11 @@ mod tests {
         };
         assert_eq!(
             lines(&shipping("1"), &shipping("2")),
-            ["mount ./app.conf: content 111111111111 at /app.conf:ro -> content 222222222222 at /app.conf:ro"]
+            [ChangeDetail::changed(
+                "mount ./app.conf",
+                "content 111111111111 at /app.conf:ro",
+                "content 222222222222 at /app.conf:ro"
+            )]
         );
     }
 }

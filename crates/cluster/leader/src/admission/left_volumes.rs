@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use gantry_model::object::{LeftVolumes, Node};
 use gantry_model::spec::{LocalKind, ServiceSpec, VolumeRule, is_anonymous_volume};
-use gantry_model::{QualifiedName, Warning};
+use gantry_model::{ChangeDetail, QualifiedName, Warning};
 use gantry_state::{Key, Object, Op, VolumeClaim};
 
 use super::TransactionBuilder;
@@ -43,9 +43,10 @@ pub(super) fn restore(
     };
     if !found.is_empty() {
         let nodes = Vec::from_iter(found).join(", ");
-        change
-            .details
-            .push(format!("anonymous volumes: as it has left them on {nodes}"));
+        change.details.push(ChangeDetail::field(
+            "anonymous volumes",
+            format!("as it has left them on {nodes}"),
+        ));
     }
     let describe =
         |reason: String| Warning::from(format!("starts without the data of its anonymous volumes: {reason}"));

@@ -75,7 +75,7 @@ use gantry_env::Env;
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::Service;
-use gantry_model::{Name, ObjectRef, Timestamp, Warning};
+use gantry_model::{ChangeDetail, Name, ObjectRef, Timestamp, Warning};
 use gantry_reconcile::claims::{AddressAllocator, RouteAllocator, unclaimed};
 use gantry_state::{Key, NewEvent, Op, Precondition, State, Transaction};
 pub use images::require_project_files;
@@ -93,7 +93,7 @@ pub struct Change {
     /// Its name.
     pub name: String,
     /// One line per changed field.
-    pub details: Vec<String>,
+    pub details: Vec<ChangeDetail>,
     /// What may not have the intended effect.
     pub warnings: Vec<Warning>,
     /// Whether replicas are replaced.

@@ -12,7 +12,7 @@ use gantry_model::object::{
 };
 use gantry_model::phase::{Phase, StateReason};
 use gantry_model::spec::{Application, DataKind, ServiceSpec};
-use gantry_model::{DurationMs, Name, Timestamp};
+use gantry_model::{ChangeDetail, DurationMs, Name, Timestamp};
 use gantry_state::{Key, Op, Precondition, State, Transaction};
 
 use super::{Action, Change, Decision, TransactionBuilder, data, diff, unchanged};
@@ -354,7 +354,7 @@ pub fn differences<'a>(
 
 /// Returns the differences between two specs, apart from restarts and the versions of their configs and secrets. Confidential values are
 /// hidden.
-pub(super) fn lines(from: &ServiceSpec, to: &ServiceSpec) -> Vec<String> {
+pub(super) fn lines(from: &ServiceSpec, to: &ServiceSpec) -> Vec<ChangeDetail> {
     let comparable = |spec: &ServiceSpec| {
         let mut spec = spec.clone();
         spec.restart_generation = 0;

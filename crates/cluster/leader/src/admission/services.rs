@@ -12,7 +12,9 @@ use gantry_model::object::{
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::resource::OwnerReference;
 use gantry_model::spec::{Mode, ServiceSpec};
-use gantry_model::{ApiError, BoxedOrDefault, ErrorCode, Name, ObjectRef, QualifiedName, ServiceId, plural};
+use gantry_model::{
+    ApiError, BoxedOrDefault, ChangeDetail, ErrorCode, Name, ObjectRef, QualifiedName, ServiceId, plural,
+};
 use gantry_reconcile::{Retry, completed, deletion_blocker, is_migration, limit_ranges, retain_exposure, retry};
 use gantry_state::{Key, Object, Op, Precondition, State};
 
@@ -115,7 +117,7 @@ pub(super) fn restore_service(
     let mut update = Update::plan(builder, existing, spec, UpdateCause::Rollback)?;
     if revived.is_some() {
         update.action = Action::Update;
-        update.details.push("no longer being deleted".to_string());
+        update.details.push(ChangeDetail::note("no longer being deleted"));
     }
     if update.is_empty() {
         update.skip(builder);
@@ -203,10 +205,10 @@ fn create_pinned(
         "revision 1".to_string(),
     );
     let mut details = vec![
-        format!("image: {}", spec.template.first().spec.image),
-        format!("mode: {}", diff::mode(&spec.mode)),
+        ChangeDetail::field("image", &spec.template.first().spec.image),
+        ChangeDetail::field("mode", diff::mode(&spec.mode)),
     ];
-    details.extend(pulls.iter().map(images::describe));
+    details.extend(pulls.iter().map(images::describe).map(ChangeDetail::note));
     let pull = request_pulls(builder, &ObjectRef::service(namespace, name), pulls);
     builder.changes.push(Change {
         details,
@@ -267,7 +269,7 @@ struct Update<'a> {
     pull: BoxedOrDefault<PullStatus>,
     /// `Unchanged` if only images are pulled.
     action: Action,
-    details: Vec<String>,
+    details: Vec<ChangeDetail>,
     rollout: bool,
 }
 
@@ -298,7 +300,7 @@ impl<'a> Update<'a> {
             true => Action::Unchanged,
             false => Action::Update,
         };
-        details.extend(pulls.iter().flatten().map(images::describe));
+        details.extend(pulls.iter().flatten().map(images::describe).map(ChangeDetail::note));
         let pull = match pulls {
             Some(pulls) if existing.pull.attempts == 0 && existing.pull.images == pulls => existing.pull.clone(),
             Some(pulls) => request_pulls(builder, &existing.reference(), pulls).into(),
@@ -375,7 +377,8 @@ impl<'a> Update<'a> {
         retain_exposure(builder.state, existing, &mut service);
         let public = diff::concealed(&existing.spec, &service.spec, &self.details);
         if self.action == Action::Update {
-            builder.record(service.reference(), EventKind::Updated, public.join(", "));
+            let lines: Vec<String> = public.iter().map(ToString::to_string).collect();
+            builder.record(service.reference(), EventKind::Updated, lines.join(", "));
         }
         builder.changes.push(Change {
             // The caller has not sent these values, and the output of a rollback often ends up in a CI log.
@@ -455,14 +458,17 @@ fn request_pulls(builder: &mut TransactionBuilder<'_>, object: &ObjectRef, image
 }
 
 /// Restarts permanently failed replicas and adds that to `details`. Returns whether a new revision is needed.
-fn restart_failed(builder: &mut TransactionBuilder<'_>, existing: &Service, details: &mut Vec<String>) -> bool {
+fn restart_failed(builder: &mut TransactionBuilder<'_>, existing: &Service, details: &mut Vec<ChangeDetail>) -> bool {
     match retry(builder.state, existing) {
         Some(Retry::Revision(failure)) => {
-            details.push(format!("retrying after: {failure}"));
+            details.push(ChangeDetail::note(format!("retrying after: {failure}")));
             true
         }
         Some(Retry::Replicas(failed)) => {
-            details.push(format!("restarting {}", plural(failed.len(), "failed replica")));
+            details.push(ChangeDetail::note(format!(
+                "restarting {}",
+                plural(failed.len(), "failed replica")
+            )));
             builder
                 .ops
                 .extend(failed.into_iter().map(|replica| Op::SetDesiredState {
@@ -477,12 +483,15 @@ fn restart_failed(builder: &mut TransactionBuilder<'_>, existing: &Service, deta
 }
 
 /// Runs completed replicas again and adds that to `details`. A migration runs only once per revision.
-fn restart_completed(builder: &mut TransactionBuilder<'_>, existing: &Service, details: &mut Vec<String>) {
+fn restart_completed(builder: &mut TransactionBuilder<'_>, existing: &Service, details: &mut Vec<ChangeDetail>) {
     let replicas = completed(builder.state, existing);
     if replicas.is_empty() || is_migration(builder.state, existing) {
         return;
     }
-    details.push(format!("restarting {}", plural(replicas.len(), "completed replica")));
+    details.push(ChangeDetail::note(format!(
+        "restarting {}",
+        plural(replicas.len(), "completed replica")
+    )));
     let stop = |replica| Op::SetDesiredState {
         replica,
         desired: Desired::Stop,

@@ -8,7 +8,7 @@ use gantry_model::limits::DURATION_MAX;
 use gantry_model::object::{ANNOTATION_UNDONE, ConditionKind, Replica, ReplicaMetadata, Service, Slot, Suspension};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{Application, ServiceSpec};
-use gantry_model::{ApiError, DurationMs, Name, ServiceId, Timestamp};
+use gantry_model::{ApiError, ChangeDetail, DurationMs, Name, ServiceId, Timestamp};
 use gantry_reconcile::{ANNOTATION_REMOVED, is_migration};
 use gantry_state::{Key, NewEvent, Op, Precondition, State, Transaction};
 
@@ -417,10 +417,10 @@ fn write(
         match positions.get(stored.name.as_str()) {
             Some(&position) => {
                 changes[position].action = Action::Update;
-                changes[position].details.push(event.to_string());
+                changes[position].details.push(ChangeDetail::note(event.to_string()));
             }
             None => changes.push(Change {
-                details: vec![event.to_string()],
+                details: vec![ChangeDetail::note(event.to_string())],
                 ..Change::new(Action::Update, "service", &stored.name)
             }),
         }

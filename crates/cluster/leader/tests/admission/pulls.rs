@@ -319,7 +319,7 @@ fn an_image_that_was_pulled_with_credentials_is_private() {
         let mut details = decision.changes.iter().flat_map(|change| &change.details);
         match check_use(&cluster.state, &decision.transaction) {
             Err(_) => "denied",
-            Ok(()) if details.any(|detail| detail.starts_with("pull ")) => "pulled",
+            Ok(()) if details.any(|detail| detail.text.starts_with("pull ")) => "pulled",
             Ok(()) => "used",
         }
     };

@@ -12,7 +12,7 @@ use gantry_model::spec::{
     ServiceSpec, anonymous_prefix, anonymous_volume,
 };
 use gantry_model::volume_copy::{CopyKind, Lineage, VolumeCopy};
-use gantry_model::{ApiError, Bytes64, ErrorCode, NodeId, Timestamp, Uid};
+use gantry_model::{ApiError, Bytes64, ChangeDetail, ErrorCode, NodeId, Timestamp, Uid};
 use gantry_state::{Key, Object, Op, Transaction};
 use serde_json::{from_value, json};
 
@@ -145,7 +145,10 @@ fn only_an_apply_that_changes_the_project_is_a_release() {
     let changes: Vec<_> = changes.map(|change| (change.name, change.details)).collect();
     assert_eq!(
         changes,
-        [("web".to_string(), vec!["container.environment.V: 1 -> 2".to_string()])]
+        [(
+            "web".to_string(),
+            vec![ChangeDetail::changed("container.environment.V", "1", "2")]
+        )]
     );
 }
 

@@ -267,7 +267,10 @@ mod tests {
             action: action.into(),
             kind: gantry_proto::api::Kind::Service.into(),
             name: name.to_string(),
-            details: details.iter().map(ToString::to_string).collect(),
+            details: details
+                .iter()
+                .map(|line| gantry_model::ChangeDetail::note(*line).to_proto())
+                .collect(),
             warnings: Vec::new(),
             rollout,
         };

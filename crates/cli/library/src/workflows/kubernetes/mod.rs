@@ -161,8 +161,9 @@ fn change_text(change: &Change<'_>) -> String {
 
 /// Returns the change for `--output json`.
 fn change_json(change: &Change<'_>) -> Value {
+    let details: Vec<String> = change.details.iter().map(ToString::to_string).collect();
     json!({
         "action": action_name(change.action), "kind": change.object.kind(), "namespace": change.object.namespace,
-        "name": change.object.name(), "details": change.details,
+        "name": change.object.name(), "details": details,
     })
 }

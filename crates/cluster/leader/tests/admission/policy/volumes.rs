@@ -1,6 +1,7 @@
 //! Who may mount an existing volume, and where it may be backed up.
 
 use gantry_leader::admission::policy::check_repository;
+use gantry_model::ChangeDetail;
 use gantry_model::object::{BackupStatus, VolumeRecord};
 
 use super::*;
@@ -210,5 +211,8 @@ fn services_cannot_have_different_policies_for_one_volume() {
         .find(|change| change.name == "db")
         .expect("a change");
     assert!(!change.rollout);
-    assert_eq!(change.details, ["volumes.data.backup.to: /one -> /two"]);
+    assert_eq!(
+        change.details,
+        [ChangeDetail::changed("volumes.data.backup.to", "/one", "/two")]
+    );
 }

@@ -15,9 +15,9 @@ use crate::output::progress::Mode;
 use crate::workflows::changes::{changes_json, changes_text};
 use crate::workflows::deploy::ensure_images::ImageArgs;
 use crate::workflows::deploy::{prepare, request_deletion, require_services};
-use crate::workflows::follow::{self, WaitArgs};
 use crate::workflows::manifest::{self, Manifest, ManifestArgs};
 use crate::workflows::project::selection;
+use crate::workflows::wait::{self, WaitArgs};
 use crate::workflows::{kubernetes, names, volumes};
 
 // Arguments of `gantry apply`.
@@ -73,7 +73,7 @@ pub async fn apply(global: &Global, args: &ApplyArgs) -> Outcome {
     if names.is_empty() {
         return Ok(());
     }
-    follow::wait_for_apply(
+    wait::for_apply(
         &client,
         &args.wait.of_release(reply.release),
         &namespace,
@@ -136,7 +136,7 @@ pub async fn delete(global: &Global, args: &DeleteArgs) -> Outcome {
         return Ok(());
     }
     if args.volumes {
-        follow::wait_for_deletion(&client, &args.wait.forced(), &namespace, &services).await?;
+        wait::for_deletion(&client, &args.wait.forced(), &namespace, &services).await?;
         volumes::follow_removal(&client, &reply.volumes, args.wait.timeout).await?;
         if args.now {
             return volumes::purge(&client, &reply.volumes).await;
@@ -157,7 +157,7 @@ pub async fn delete(global: &Global, args: &DeleteArgs) -> Outcome {
             reply.kept_volumes.join(", ")
         ));
     }
-    follow::wait_for_deletion(&client, &args.wait, &namespace, &services).await
+    wait::for_deletion(&client, &args.wait, &namespace, &services).await
 }
 
 fn delete_targets(

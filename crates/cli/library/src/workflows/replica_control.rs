@@ -12,7 +12,7 @@ use gantry_proto::Convert;
 use gantry_proto::api::control_replica_request::Action;
 use gantry_proto::api::{ControlReplicaRequest, StopContainerRequest};
 
-use super::project::view::has_started;
+use super::wait::view::has_started;
 use crate::output;
 
 /// The interval at which a stop checks that the replica's node can still confirm it.

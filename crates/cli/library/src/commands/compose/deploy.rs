@@ -24,9 +24,8 @@ use crate::workflows::deploy::ensure_images::{self, ImageArgs};
 use crate::workflows::deploy::{Prepared, plan, prepare, request_deletion};
 use crate::workflows::manifest::Manifest;
 use crate::workflows::project::selection::{self, Names, Services, strings};
-use crate::workflows::project::tracker::Tracker;
-use crate::workflows::project::view::Goal;
 use crate::workflows::project::{StopTimeout, request_start};
+use crate::workflows::wait::{Goal, Tracker};
 
 // The options of `up` that decide what is applied.
 #[derive(Debug, Clone, Default, Args)]

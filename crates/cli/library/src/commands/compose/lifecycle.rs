@@ -1,11 +1,9 @@
 //! `gantry compose start`, `stop` and `restart`.
 
-use std::time::Duration;
-
 use clap::Args;
 use gantry_client::Client;
 use gantry_model::object::Service;
-use gantry_model::{ApiError, Name};
+use gantry_model::{ApiError, DurationMs, Name};
 
 use super::guests::{self, Action};
 use super::options::ProjectOptions;
@@ -14,9 +12,8 @@ use crate::args::Global;
 use crate::failure::{Failure, Outcome};
 use crate::output;
 use crate::workflows::project::selection::{self, Names, Services, strings};
-use crate::workflows::project::tracker::Tracker;
-use crate::workflows::project::view::Goal;
 use crate::workflows::project::{StopTimeout, request_start, restart_services, stop_services};
+use crate::workflows::wait::{Goal, Tracker};
 
 // Options that wait for readiness.
 #[derive(Debug, Clone, Copy, Args)]
@@ -30,15 +27,18 @@ pub struct ReadinessArgs {
 }
 
 impl ReadinessArgs {
+    /// Returns the timeout. As in Compose, 0 means none.
+    pub fn timeout(&self) -> Option<DurationMs> {
+        let seconds = self.wait_timeout.filter(|seconds| *seconds > 0)?;
+        Some(DurationMs(seconds.saturating_mul(1000)))
+    }
+
     /// Waits until the services have started or are ready.
     ///
     /// # Errors
     /// See [`Tracker::wait`].
     pub async fn wait_for(&self, tracker: &mut Tracker, names: &Names) -> Outcome {
-        tracker.timeout = self
-            .wait_timeout
-            .filter(|seconds| *seconds > 0)
-            .map(Duration::from_secs);
+        tracker.timeout = self.timeout();
         let goal = if self.wait { Goal::Ready } else { Goal::Started };
         let outcome = tracker.wait(names, goal).await;
         tracker.timeout = None;

@@ -8,7 +8,7 @@ use gantry_env::{Env, System};
 use gantry_model::object::{ConditionReason, Replica, Service, ServiceStatus, Suspension};
 use gantry_model::phase::Phase;
 use gantry_model::spec::DependencyCondition;
-use gantry_model::{ApiError, DurationMs, ErrorCode, Name, Timestamp};
+use gantry_model::{ApiError, ErrorCode, Name, Timestamp};
 use gantry_proto::api::change::Action;
 use gantry_proto::api::{
     Change, Kind, ListReleasesReply, ListReleasesRequest, Release, ReleaseImage, RollbackProjectReply,
@@ -26,11 +26,9 @@ use crate::failure::{self, Failure, Outcome};
 use crate::output::progress::Mode;
 use crate::output::{self, Table, age, columns};
 use crate::workflows::changes::{changes_json, changes_text, kind_name, sign};
-use crate::workflows::follow::{self, WaitArgs};
 use crate::workflows::images::short_digest;
 use crate::workflows::project::selection::{Names, strings};
-use crate::workflows::project::tracker::Tracker;
-use crate::workflows::project::view::Goal;
+use crate::workflows::wait::{self, Goal, Tracker, WaitArgs};
 
 /// Maximum width of the lists in a row of the history, in characters.
 const CELL_LENGTH_MAX: usize = 60;
@@ -221,9 +219,8 @@ pub async fn wait_or_roll_back(deployment: &mut Deployment, readiness: Readiness
     let Deployment { client, namespace, .. } = &*deployment;
     if outcome.is_ok() {
         let mut quietly = WaitArgs::unless_detached(false).quiet(true);
-        let timeout = readiness.wait_timeout.filter(|seconds| *seconds > 0);
-        quietly.timeout = timeout.map_or(quietly.timeout, DurationMs::secs);
-        outcome = follow::wait_for_apply(client, &quietly, namespace, &strings(selected), deployment.version).await;
+        quietly.timeout = readiness.timeout().unwrap_or(quietly.timeout);
+        outcome = wait::for_apply(client, &quietly, namespace, &strings(selected), deployment.version).await;
     }
     if outcome.is_ok() && deployment.release > 0 {
         outcome = require_running(client, namespace, selected).await;

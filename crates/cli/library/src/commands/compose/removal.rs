@@ -18,9 +18,8 @@ use crate::workflows::deploy::binds::roots::is_directory_volume;
 use crate::workflows::deploy::{request_deletion, require_node_access};
 use crate::workflows::project::StopTimeout;
 use crate::workflows::project::selection::{Names, strings};
-use crate::workflows::project::tracker::Tracker;
-use crate::workflows::project::view::Goal;
 use crate::workflows::volumes;
+use crate::workflows::wait::{Goal, Tracker};
 
 /// How long to wait for a node to remove a volume.
 const VOLUME_TIMEOUT: DurationMs = DurationMs::secs(600);

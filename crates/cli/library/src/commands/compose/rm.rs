@@ -14,7 +14,7 @@ use crate::output;
 use crate::prompt::confirm;
 use crate::workflows::project::StopTimeout;
 use crate::workflows::project::selection::{self, Services, strings};
-use crate::workflows::project::view::View;
+use crate::workflows::wait::view::View;
 
 // Arguments of `gantry compose rm`.
 #[derive(Debug, Args)]

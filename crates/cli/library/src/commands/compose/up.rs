@@ -20,8 +20,8 @@ use crate::output::progress::Mode;
 use crate::unsupported_flags::{UnsupportedFlags, UnsupportedSet};
 use crate::workflows::manifest::{self, Manifest};
 use crate::workflows::project::selection::{Names, Services, strings};
-use crate::workflows::project::view::has_started;
 use crate::workflows::project::{StopTimeout, stop_services};
+use crate::workflows::wait::view::has_started;
 
 // Arguments of `gantry compose up`.
 #[derive(Debug, Args)]

@@ -25,9 +25,8 @@ use crate::output;
 use crate::output::progress::Mode;
 use crate::workflows::names::{self, Target};
 use crate::workflows::project::request_start;
-use crate::workflows::project::tracker::Tracker;
-use crate::workflows::project::view::Goal;
 use crate::workflows::replica_control::{self, Replicas};
+use crate::workflows::wait::{Goal, Tracker};
 use crate::workflows::{batch, deploy};
 
 /// After this time without an answer from the servers, the node's error is reported.

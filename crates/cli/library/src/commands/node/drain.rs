@@ -11,6 +11,7 @@ use gantry_proto::api::{ExplainReply, ExplainRequest};
 use crate::failure::{self, Failure, Outcome};
 use crate::output::progress::StatusLines;
 use crate::output::{self, style};
+use crate::workflows::wait::engine::{self, End, Subject, Verdict};
 
 /// Interval between polls of a node.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -41,51 +42,77 @@ pub async fn wait(client: &Client, args: &WaitArgs, nodes: &[String]) -> Outcome
         return Ok(());
     }
     let timeout = args.timeout.unwrap_or(TIMEOUT_DEFAULT);
-    let mut last = Vec::new();
-    loop {
-        let before = last.clone();
-        let polled = tokio::time::timeout(timeout.to_std(), poll_until_drained(client, nodes, &mut last));
-        if let Ok(outcome) = polled.await {
-            outcome?;
-            return wait_for_floating_addresses(client, nodes).await;
+    let mut drain = Drain {
+        client,
+        nodes,
+        replies: Vec::new(),
+        lines: StatusLines::default(),
+    };
+    let end = loop {
+        let before = drain.replies.clone();
+        let end = engine::run(&mut drain, Some(timeout)).await?;
+        // The default timeout starts again as long as a volume makes progress.
+        let is_copying = drain.replies != before && drain.replies.iter().any(|reply| reply.moving_volumes > 0);
+        if end != End::TimedOut || args.timeout.is_some() || !is_copying {
+            break end;
         }
-        let is_copying = last != before && last.iter().any(|reply| reply.moving_volumes > 0);
-        if args.timeout.is_some() || !is_copying {
-            break;
+    };
+    if end == End::Reached {
+        for reply in drain.replies.iter().filter(|reply| !reply.reasons.is_empty()) {
+            output::note(&pinned_note(reply, style::on_stderr()));
         }
+        return wait_for_floating_addresses(client, nodes).await;
     }
-    for reply in last.iter().filter(|reply| !is_drained(reply)) {
+    if let Some(reply) = drain.failure() {
+        let error = ApiError::conflict(reply.object.clone(), reply.failure.clone());
+        return Err(error.hint(reply.hint.clone()).into());
+    }
+    for reply in drain.replies.iter().filter(|reply| !is_drained(reply)) {
         failure::print(&timeout_error(reply, timeout));
     }
     Err(Failure::REPORTED)
 }
 
-/// Polls until all nodes are empty. `last` receives the most recent replies.
-async fn poll_until_drained(client: &Client, nodes: &[String], last: &mut Vec<ExplainReply>) -> Outcome {
-    let mut lines = StatusLines::default();
-    loop {
-        let mut seen = Vec::new();
-        for node in nodes {
+/// A wait until nodes are empty.
+struct Drain<'a> {
+    client: &'a Client,
+    nodes: &'a [String],
+    /// The most recent explanation of each node.
+    replies: Vec<ExplainReply>,
+    lines: StatusLines,
+}
+
+impl Drain<'_> {
+    fn failure(&self) -> Option<&ExplainReply> {
+        self.replies.iter().find(|reply| !reply.failure.is_empty())
+    }
+}
+
+impl Subject for Drain<'_> {
+    async fn check(&mut self) -> Result<Verdict, ApiError> {
+        let mut replies = Vec::new();
+        for node in self.nodes {
             let request = ExplainRequest {
                 node: node.clone(),
                 ..ExplainRequest::default()
             };
-            seen.push(client.cluster().explain(&request).await?);
+            replies.push(self.client.cluster().explain(&request).await?);
         }
-        let remaining: Vec<String> = seen.iter().flat_map(|reply| &reply.reasons).cloned().collect();
-        lines.show(&remaining);
-        *last = seen;
-        if last.iter().all(is_drained) {
-            for reply in last.iter().filter(|reply| !reply.reasons.is_empty()) {
-                output::note(&pinned_note(reply, style::on_stderr()));
-            }
-            return Ok(());
+        let remaining: Vec<String> = replies.iter().flat_map(|reply| &reply.reasons).cloned().collect();
+        self.lines.show(&remaining);
+        self.replies = replies;
+        if self.replies.iter().all(is_drained) {
+            Ok(Verdict::Reached)
+        } else if self.failure().is_some() {
+            Ok(Verdict::Failed)
+        } else {
+            Ok(Verdict::Pending)
         }
-        if let Some(reply) = last.iter().find(|reply| !reply.failure.is_empty()) {
-            let error = ApiError::conflict(reply.object.clone(), reply.failure.clone());
-            return Err(error.hint(reply.hint.clone()).into());
-        }
+    }
+
+    async fn changed(&mut self) -> Result<(), ApiError> {
         tokio::time::sleep(POLL_INTERVAL).await;
+        Ok(())
     }
 }
 

@@ -19,7 +19,7 @@ use crate::output::progress::Mode;
 use crate::unsupported_flags::{UnsupportedFlags, UnsupportedSet};
 use crate::values::variables;
 use crate::workflows::deploy::ensure_images::ImageArgs;
-use crate::workflows::follow::{self, WaitArgs};
+use crate::workflows::wait::{self, WaitArgs};
 use crate::workflows::{deploy, manifest, names};
 
 // Arguments of `gantry service create`.
@@ -84,7 +84,7 @@ pub async fn run(global: &Global, client: &Client, args: &CreateArgs) -> Outcome
     let reply = client.cluster().apply(&request).await?;
     output::emit(&format!("{}\n", client.service(&namespace, &name).await?.id))?;
     let wait = WaitArgs::unless_detached(args.detach).quiet(args.quiet);
-    follow::wait_for_apply(client, &wait, &namespace, &[name], reply.revision).await
+    wait::for_apply(client, &wait, &namespace, &[name], reply.revision).await
 }
 
 /// Returns the Compose document, and the options to load it with.

@@ -23,12 +23,12 @@ use crate::failure::Outcome;
 use crate::output::{self, InspectedObject, Table, age};
 use crate::value_error::ValueError;
 use crate::values::scale;
-use crate::workflows::follow::{self, WaitArgs, wait_for};
 use crate::workflows::logs::{self, LogsArgs};
 use crate::workflows::replicas::{ReplicaArgs, show};
 use crate::workflows::services::{
     self, ListArgs, ServiceArg, mode, replica_counts, report_change, select, with_status,
 };
+use crate::workflows::wait::{self, WaitArgs};
 use crate::workflows::{deploy, names};
 
 #[derive(Debug, Subcommand)]
@@ -232,7 +232,7 @@ async fn remove(global: &Global, client: &Client, args: &ChangeArgs) -> Outcome 
     }
     output::emit(&(args.services.services.join("\n") + "\n"))?;
     for (namespace, services) in &by_namespace {
-        follow::wait_for_deletion(client, &args.wait, namespace, services).await?;
+        wait::for_deletion(client, &args.wait, namespace, services).await?;
     }
     Ok(())
 }
@@ -250,7 +250,7 @@ async fn scale_all(global: &Global, client: &Client, args: &ScaleArgs) -> Outcom
         let reply = client.cluster().scale_service(&request).await?;
         changed.push(report_change(&reply, &format!("scaled to {replicas}"))?);
     }
-    wait_for(client, &args.wait, &changed).await
+    wait::for_writes(client, &args.wait, &changed).await
 }
 
 async fn update(global: &Global, client: &Client, args: UpdateArgs) -> Outcome {
@@ -266,7 +266,7 @@ async fn update(global: &Global, client: &Client, args: UpdateArgs) -> Outcome {
     };
     let reply = client.cluster().update_service(&request).await?;
     let changed = report_change(&reply, "updated")?;
-    wait_for(client, &args.wait, &[changed]).await
+    wait::for_writes(client, &args.wait, &[changed]).await
 }
 
 async fn rollback(global: &Global, client: &Client, args: &RollbackArgs) -> Outcome {
@@ -278,7 +278,7 @@ async fn rollback(global: &Global, client: &Client, args: &RollbackArgs) -> Outc
     };
     let reply = client.cluster().rollback_service(&request).await?;
     let changed = report_change(&reply, "rolling back")?;
-    wait_for(client, &args.wait, &[changed]).await
+    wait::for_writes(client, &args.wait, &[changed]).await
 }
 
 async fn restart(global: &Global, client: &Client, args: &ChangeArgs) -> Outcome {
@@ -293,7 +293,7 @@ async fn restart(global: &Global, client: &Client, args: &ChangeArgs) -> Outcome
         let reply = client.cluster().restart_service(&request).await?;
         changed.push(report_change(&reply, "restarting")?);
     }
-    wait_for(client, &args.wait, &changed).await
+    wait::for_writes(client, &args.wait, &changed).await
 }
 
 async fn history(global: &Global, client: &Client, args: &ServiceArg) -> Outcome {

@@ -8,9 +8,9 @@ use gantry_proto::api::control_rollout_request::Action;
 
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
-use crate::workflows::follow::{self, WaitArgs};
 use crate::workflows::names;
 use crate::workflows::services::{self, ServiceArg};
+use crate::workflows::wait::{self, WaitArgs};
 
 #[derive(Debug, Args)]
 pub struct RolloutArgs {
@@ -40,20 +40,20 @@ pub async fn pause(global: &Global, client: &Client, args: &ServiceArg) -> Outco
 /// `gantry service resume`.
 pub async fn resume(global: &Global, client: &Client, args: &RolloutArgs) -> Outcome {
     let service = send_action(global, client, &args.service.service, Action::Resume, "resumed").await?;
-    follow::wait_for(client, &args.wait, &[service]).await
+    wait::for_writes(client, &args.wait, &[service]).await
 }
 
 /// `gantry service promote`.
 pub async fn promote(global: &Global, client: &Client, args: &PromoteArgs) -> Outcome {
     let action = if args.all { Action::PromoteAll } else { Action::Promote };
     let service = send_action(global, client, &args.service.service, action, "promoted").await?;
-    follow::wait_for(client, &args.wait, &[service]).await
+    wait::for_writes(client, &args.wait, &[service]).await
 }
 
 /// `gantry service abort`.
 pub async fn abort(global: &Global, client: &Client, args: &RolloutArgs) -> Outcome {
     let service = send_action(global, client, &args.service.service, Action::Abort, "rolling back").await?;
-    follow::wait_for(client, &args.wait, &[service]).await
+    wait::for_writes(client, &args.wait, &[service]).await
 }
 
 async fn send_action(

@@ -20,10 +20,10 @@ use crate::output::progress::Mode;
 use crate::workflows::changes::{changes_json, kind_name};
 use crate::workflows::deploy;
 use crate::workflows::deploy::ensure_images::ImageArgs;
-use crate::workflows::follow::{self, WaitArgs};
 use crate::workflows::manifest::{self, ManifestArgs};
 use crate::workflows::resources::parse_name;
 use crate::workflows::services::ListArgs;
+use crate::workflows::wait::{self, WaitArgs};
 
 /// `gantry stack …`.
 #[derive(Debug, Subcommand)]
@@ -146,7 +146,7 @@ async fn deploy(global: &Global, args: &DeployArgs) -> Outcome {
         return Ok(());
     }
     let wait = WaitArgs::unless_detached(args.detach.detach).quiet(args.quiet);
-    follow::wait_for_apply(
+    wait::for_apply(
         &client,
         &wait.of_release(reply.release),
         &args.stack,
@@ -176,7 +176,7 @@ async fn remove(global: &Global, client: &Client, args: &RemoveArgs) -> Outcome 
     }
     let wait = WaitArgs::unless_detached(args.detach.detach);
     for request in removed.iter().filter(|request| !request.services.is_empty()) {
-        follow::wait_for_deletion(client, &wait, &request.namespace, &request.services).await?;
+        wait::for_deletion(client, &wait, &request.namespace, &request.services).await?;
     }
     Ok(())
 }

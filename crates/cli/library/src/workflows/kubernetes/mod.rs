@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 use self::wait::Goal;
 use super::changes::{action_name, sign};
-use super::follow::WaitArgs;
 use super::manifest::{ManifestArgs, emit_diagnostics};
+use super::wait::WaitArgs;
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
 use crate::output;

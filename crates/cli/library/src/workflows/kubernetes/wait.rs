@@ -1,5 +1,6 @@
-//! `--wait` for Kubernetes objects: polls their statuses.
+//! `--wait` for Kubernetes objects: polls their statuses, since not every object has a service.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use gantry_apply::kubernetes::{Object, WORKLOADS};
@@ -10,8 +11,9 @@ use gantry_model::{ApiError, ErrorCode};
 use serde_json::Value;
 
 use crate::failure::Outcome;
-use crate::workflows::follow::WaitArgs;
 use crate::workflows::report::{Failed, Incident};
+use crate::workflows::wait::WaitArgs;
+use crate::workflows::wait::engine::{self, End, Subject, Verdict};
 
 /// The time between two reads of a status.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,29 +38,68 @@ enum Progress {
 /// # Errors
 /// Fails if a workload fails, a status cannot be read, or the timeout expires.
 pub async fn until(client: &Client, args: &WaitArgs, objects: &[Object], goal: Goal) -> Outcome {
-    let is_awaited = |object: &&Object| goal == Goal::Deleted || WORKLOADS.contains(&object.built_in_kind());
-    let mut deadline = std::pin::pin!(tokio::time::sleep(args.timeout.to_std()));
-    for object in objects.iter().filter(|_| args.wait).filter(is_awaited) {
-        let (code, reason) = loop {
-            match poll(client, object, goal).await? {
-                Progress::Done => break (None, String::new()),
-                Progress::Failed(reason) => break (Some(ErrorCode::Conflict), reason),
-                Progress::Pending(reason) => tokio::select! {
-                    () = &mut deadline => break (Some(ErrorCode::Timeout), format!("{reason} after {}", args.timeout)),
-                    () = tokio::time::sleep(POLL_INTERVAL) => {}
-                },
-            }
-        };
-        let Some(code) = code else { continue };
-        if goal == Goal::Ready
-            && let Some(incident) = incident(client, object, &reason).await
-        {
-            return Err(incident.report(client).await);
-        }
-        let hint = format!("see `gantry events -n {}`", object.namespace);
-        return Err(ApiError::new(code, object.title(), reason).hint(hint).into());
+    if !args.wait {
+        return Ok(());
     }
-    Ok(())
+    let awaited = objects
+        .iter()
+        .filter(|object| goal == Goal::Deleted || WORKLOADS.contains(&object.built_in_kind()));
+    let mut wait = Wait {
+        client,
+        goal,
+        remaining: awaited.collect(),
+        reason: None,
+    };
+    let end = engine::run(&mut wait, Some(args.timeout)).await?;
+    let reason = wait.reason.unwrap_or_else(|| "no status yet".to_string());
+    let (object, code, reason) = match (end, wait.remaining.pop_front()) {
+        (End::Reached, _) | (_, None) => return Ok(()),
+        (End::Failed, Some(object)) => (object, ErrorCode::Conflict, reason),
+        (End::TimedOut, Some(object)) => (object, ErrorCode::Timeout, format!("{reason} after {}", args.timeout)),
+    };
+    if goal == Goal::Ready
+        && let Some(incident) = incident(client, object, &reason).await
+    {
+        return Err(incident.report(client).await);
+    }
+    let hint = format!("see `gantry events -n {}`", object.namespace);
+    Err(ApiError::new(code, object.title(), reason).hint(hint).into())
+}
+
+/// A wait for one object after the other.
+struct Wait<'a> {
+    client: &'a Client,
+    goal: Goal,
+    remaining: VecDeque<&'a Object>,
+    /// Why the first remaining object is not at the goal, once it has been read.
+    reason: Option<String>,
+}
+
+impl Subject for Wait<'_> {
+    async fn check(&mut self) -> Result<Verdict, ApiError> {
+        while let Some(object) = self.remaining.front() {
+            match poll(self.client, object, self.goal).await? {
+                Progress::Done => {
+                    self.remaining.pop_front();
+                    self.reason = None;
+                }
+                Progress::Pending(reason) => {
+                    self.reason = Some(reason);
+                    return Ok(Verdict::Pending);
+                }
+                Progress::Failed(reason) => {
+                    self.reason = Some(reason);
+                    return Ok(Verdict::Failed);
+                }
+            }
+        }
+        Ok(Verdict::Reached)
+    }
+
+    async fn changed(&mut self) -> Result<(), ApiError> {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        Ok(())
+    }
 }
 
 /// Returns the failure of the service that runs a workload, if it has one.
@@ -85,13 +126,7 @@ async fn incident(client: &Client, object: &Object, reason: &str) -> Option<Inci
 }
 
 async fn poll(client: &Client, object: &Object, goal: Goal) -> Result<Progress, ApiError> {
-    let response = match client.kubernetes(KubernetesRequest::Get(&object.path())).await {
-        // Servers may be unavailable for as long as `--timeout` allows.
-        Err(error) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {
-            return Ok(Progress::Pending(error.reason));
-        }
-        response => response?,
-    };
+    let response = client.kubernetes(KubernetesRequest::Get(&object.path())).await?;
     Ok(match (goal, response.code) {
         (Goal::Deleted, 404) => Progress::Done,
         (Goal::Deleted, 200) => Progress::Pending("still exists".to_string()),

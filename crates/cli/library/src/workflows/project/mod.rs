@@ -1,9 +1,6 @@
 //! Starts and stops the services of a project, and shows their progress as Compose does.
 
-mod display;
 pub mod selection;
-pub mod tracker;
-pub mod view;
 
 use clap::Args;
 use gantry_client::Client;
@@ -11,8 +8,7 @@ use gantry_model::{ApiError, Name};
 use gantry_proto::api::ServicesRequest;
 
 use self::selection::{Names, strings};
-use self::tracker::Tracker;
-use self::view::Goal;
+use super::wait::{Goal, Tracker};
 use crate::failure::Outcome;
 use crate::output;
 use crate::output::progress::Mode;

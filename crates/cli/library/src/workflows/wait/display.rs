@@ -35,6 +35,11 @@ impl Progress {
         matches!(self, Self::Done(_) | Self::Warned(..))
     }
 
+    /// Returns whether the service will not reach the goal.
+    pub const fn is_failed(&self) -> bool {
+        matches!(self, Self::Failed(_))
+    }
+
     /// Returns the status, the text and the details, as in Compose's JSON output.
     fn words(&self) -> (&'static str, &'static str, &str) {
         match self {

@@ -1,7 +1,6 @@
 //! Watches a project from the version of a write, and waits until its services reach a goal.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use futures::stream::{self, LocalBoxStream};
 use futures::{FutureExt, StreamExt};
@@ -9,15 +8,17 @@ use gantry_client::{Client, Listed, Query, Update, Watch};
 use gantry_env::{Env, System};
 use gantry_model::object::{ConditionReason, Replica, Service, ServiceStatus};
 use gantry_model::phase::Desired;
-use gantry_model::{ApiError, DurationMs, Name};
+use gantry_model::{ApiError, DurationMs, ErrorCode, Name};
+use gantry_proto::api::ExplainRequest;
 use tokio::time::sleep;
 
 use super::display::{Display, FRAME, Progress};
-use super::selection::Names;
-use super::view::{Goal, View};
-use crate::failure::Outcome;
+use super::engine::{self, End, Subject, Verdict};
+use super::seen::Goal;
+use super::view::View;
+use crate::failure::{self, Failure, Outcome};
 use crate::output;
-use crate::output::progress::Mode;
+use crate::output::progress::{Mode, StatusLines};
 use crate::workflows::report::{Failed, Incident};
 
 /// The exit of a container that was not asked to stop.
@@ -40,6 +41,7 @@ pub struct Tracker {
     namespace: String,
     mode: Mode,
     events: LocalBoxStream<'static, Result<Event, ApiError>>,
+    watches_replicas: bool,
     are_services_synced: bool,
     are_replicas_synced: bool,
     /// Whether the replicas that arrive are the initial state, whose exits are old.
@@ -48,9 +50,9 @@ pub struct Tracker {
     /// The exits since the write, oldest first.
     pub exits: VecDeque<Exited>,
     /// The services that the write has left unchanged.
-    pub unchanged: Names,
+    pub unchanged: BTreeSet<Name>,
     /// The longest time that [`Self::wait`] waits.
-    pub timeout: Option<Duration>,
+    pub timeout: Option<DurationMs>,
     /// Whether the report of a failure suggests to return to the previous release.
     pub offers_rollback: bool,
     /// Since when each service that has to settle has been at the goal, on the monotonic clock.
@@ -66,22 +68,31 @@ fn updates<T: Listed + 'static>(
 }
 
 impl Tracker {
-    /// Creates a tracker that starts at `version`. It connects at the first wait.
+    /// Creates a tracker that starts at `version`, and shows progress as Compose does. It connects at the first wait.
     pub fn new(client: &Client, namespace: &str, version: u64, mode: Mode) -> Self {
-        let query = Query::namespace(namespace);
-        let services = updates(client.watch(&query).starting_at(version), Event::Service);
-        let replicas = updates(client.watch(&query).starting_at(version), Event::Replica);
+        let mut tracker = Self::of_statuses(client, namespace, version, mode);
+        let replicas = client.watch(&Query::namespace(namespace)).starting_at(version);
+        tracker.events = stream::select(tracker.events, updates(replicas, Event::Replica)).boxed_local();
+        tracker.watches_replicas = true;
+        tracker
+    }
+
+    /// Creates a tracker that shows the leader's summaries. It does not watch the replicas, of which there may be many, so it cannot wait
+    /// for [`Goal::Started`] or [`Goal::Ready`].
+    pub(super) fn of_statuses(client: &Client, namespace: &str, version: u64, mode: Mode) -> Self {
+        let services = client.watch(&Query::namespace(namespace)).starting_at(version);
         Self {
             client: client.clone(),
             namespace: namespace.to_string(),
             mode,
-            events: stream::select(services, replicas).boxed_local(),
+            events: updates(services, Event::Service),
+            watches_replicas: false,
             are_services_synced: false,
             are_replicas_synced: false,
             is_initial: true,
             view: View::default(),
             exits: VecDeque::new(),
-            unchanged: Names::new(),
+            unchanged: BTreeSet::new(),
             timeout: None,
             offers_rollback: false,
             settling: BTreeMap::new(),
@@ -92,38 +103,16 @@ impl Tracker {
     ///
     /// # Errors
     /// Fails if a service fails or the timeout expires. The report has already been printed.
-    pub async fn wait(&mut self, names: &Names, goal: Goal) -> Outcome {
+    pub async fn wait(&mut self, names: &BTreeSet<Name>, goal: Goal) -> Outcome {
         if names.is_empty() {
             return Ok(());
         }
-        let deadline = sleep(self.timeout.unwrap_or(Duration::MAX));
-        tokio::pin!(deadline);
-        let mut is_late = false;
-        let mut display = Display::new(self.mode, &self.namespace);
-        let mut all = BTreeMap::new();
-        let is_failed = |progress: &Progress| matches!(progress, Progress::Failed(_));
-        loop {
-            if self.is_synced() {
-                all = self.progress(names, goal, &all);
-                if all.values().any(is_failed) {
-                    all = self.confirm(names, goal, &all).await?;
-                }
-            }
-            let is_done = !all.is_empty() && all.values().all(Progress::is_done);
-            if !is_done && (is_late || all.values().any(is_failed)) {
-                return self.report(names, all, &mut display).await;
-            }
-            display.show(&all, is_done);
-            if is_done {
-                self.warn(&all);
-                return Ok(());
-            }
-            tokio::select! {
-                changed = self.changed() => changed?,
-                () = sleep(FRAME.to_std()), if display.is_animated() || !self.settling.is_empty() => {}
-                () = &mut deadline => is_late = true,
-            }
-        }
+        Wait::new(self, Some(names), goal).run().await
+    }
+
+    /// Like [`Self::wait`], for all services of the namespace.
+    pub(super) async fn wait_for_all(&mut self, goal: Goal) -> Outcome {
+        Wait::new(self, None, goal).run().await
     }
 
     /// Waits until the view has changed and is consistent. Cancelling the call loses nothing.
@@ -144,7 +133,7 @@ impl Tracker {
     }
 
     const fn is_synced(&self) -> bool {
-        self.are_services_synced && self.are_replicas_synced
+        self.are_services_synced && (self.are_replicas_synced || !self.watches_replicas)
     }
 
     fn apply(&mut self, event: Event) {
@@ -191,7 +180,12 @@ impl Tracker {
         }
     }
 
-    fn progress(&mut self, names: &Names, goal: Goal, before: &BTreeMap<Name, Progress>) -> BTreeMap<Name, Progress> {
+    fn progress(
+        &mut self,
+        names: &BTreeSet<Name>,
+        goal: Goal,
+        before: &BTreeMap<Name, Progress>,
+    ) -> BTreeMap<Name, Progress> {
         let mut all = BTreeMap::new();
         let has_changes = !names.is_subset(&self.unchanged);
         for name in names {
@@ -218,7 +212,7 @@ impl Tracker {
             all.insert(name.clone(), progress);
         }
         // As long as another service waits for it to be healthy or to complete, a start is no success.
-        let unfinished: Names = names.iter().filter(|name| !all[*name].is_done()).cloned().collect();
+        let unfinished: BTreeSet<Name> = names.iter().filter(|name| !all[*name].is_done()).cloned().collect();
         for (name, progress) in all.iter_mut().filter(|_| matches!(goal, Goal::Started | Goal::Ready)) {
             if progress.is_done() && unfinished.iter().any(|other| self.view.is_awaited_by(name, other)) {
                 *progress = self.view.waiting(name);
@@ -246,7 +240,7 @@ impl Tracker {
     /// Judges the services with the current replicas. Their watch may be behind a status that reports the exit of a container.
     async fn confirm(
         &mut self,
-        names: &Names,
+        names: &BTreeSet<Name>,
         goal: Goal,
         before: &BTreeMap<Name, Progress>,
     ) -> Result<BTreeMap<Name, Progress>, ApiError> {
@@ -260,39 +254,6 @@ impl Tracker {
         Ok(all)
     }
 
-    /// Prints the report of a failure or a timeout, after marking only the services that have caused it.
-    async fn report(&self, names: &Names, mut all: BTreeMap<Name, Progress>, display: &mut Display) -> Outcome {
-        let is_timeout = !all.values().any(|progress| matches!(progress, Progress::Failed(_)));
-        let failed = |name: &Name| {
-            let reason = match all.get(name) {
-                Some(Progress::Failed(reason)) => reason.clone(),
-                Some(Progress::Working(_, details)) if is_timeout => details.clone(),
-                None => "its state was not received".to_string(),
-                Some(_) => return None,
-            };
-            let revision = self.view.services.get(name).map_or(0, |seen| seen.expected);
-            Some((name.clone(), Failed { revision, reason }))
-        };
-        let seconds = self.timeout.unwrap_or_default().as_secs();
-        let incident = Incident {
-            namespace: self.namespace.clone(),
-            failed: names.iter().filter_map(failed).collect(),
-            timeout: is_timeout.then(|| format!("was not ready within {seconds}s")),
-            offers_rollback: self.offers_rollback,
-        };
-        let report = incident.investigate(&self.client).await;
-        let roots = report.roots();
-        for (name, progress) in &mut all {
-            if roots.contains(name) {
-                *progress = Progress::Failed(String::new());
-            } else if !progress.is_done() {
-                *progress = Progress::Warned("Waiting", String::new());
-            }
-        }
-        display.show(&all, true);
-        Err(report.print())
-    }
-
     /// Prints what is wrong with the services that have reached the goal.
     fn warn(&self, all: &BTreeMap<Name, Progress>) {
         for (name, progress) in all.iter().filter(|_| !matches!(self.mode, Mode::Quiet | Mode::Rawjson)) {
@@ -300,6 +261,173 @@ impl Tracker {
                 let service = format!("{}/{name}", self.namespace);
                 output::warn(&format!("service {service}: {details}; see `gantry explain {service}`"));
             }
+        }
+    }
+}
+
+/// How a wait shows its progress.
+enum Output {
+    Compose(Display),
+    Summaries(StatusLines),
+}
+
+/// One wait of a tracker.
+struct Wait<'a> {
+    tracker: &'a mut Tracker,
+    /// `None` selects all services.
+    names: Option<&'a BTreeSet<Name>>,
+    goal: Goal,
+    /// The result of the last check.
+    progress: BTreeMap<Name, Progress>,
+    output: Output,
+}
+
+impl<'a> Wait<'a> {
+    fn new(tracker: &'a mut Tracker, names: Option<&'a BTreeSet<Name>>, goal: Goal) -> Self {
+        let output = if tracker.watches_replicas {
+            Output::Compose(Display::new(tracker.mode, &tracker.namespace))
+        } else {
+            let mut lines = StatusLines::live();
+            lines.is_quiet = tracker.mode == Mode::Quiet;
+            Output::Summaries(lines)
+        };
+        Self {
+            tracker,
+            names,
+            goal,
+            progress: BTreeMap::new(),
+            output,
+        }
+    }
+
+    async fn run(mut self) -> Outcome {
+        let timeout = self.tracker.timeout;
+        match engine::run(&mut self, timeout).await? {
+            End::Reached => {
+                self.tracker.warn(&self.progress);
+                Ok(())
+            }
+            End::Failed => Err(self.report(None).await),
+            End::TimedOut => Err(self.report_timeout(timeout.unwrap_or_default()).await),
+        }
+    }
+
+    fn verdict(&self) -> Verdict {
+        if self.progress.values().any(Progress::is_failed) {
+            Verdict::Failed
+        } else if self.progress.values().all(Progress::is_done) {
+            Verdict::Reached
+        } else {
+            Verdict::Pending
+        }
+    }
+
+    fn show(&mut self, verdict: Verdict) {
+        match &mut self.output {
+            // The report decides which services to mark as failed.
+            Output::Compose(_) if verdict == Verdict::Failed => {}
+            Output::Compose(display) => display.show(&self.progress, verdict == Verdict::Reached),
+            Output::Summaries(lines) => {
+                if let Some(summaries) = self.tracker.view.summaries(self.progress.keys()) {
+                    lines.show(&summaries);
+                }
+            }
+        }
+    }
+
+    async fn report_timeout(&mut self, timeout: DurationMs) -> Failure {
+        let words = match self.goal {
+            Goal::Started | Goal::Ready => format!("was not ready within {}s", timeout.to_std().as_secs()),
+            Goal::Converged | Goal::Stopped => format!("did not reach its desired state within {timeout}"),
+            Goal::Removed | Goal::Absent => return self.report_remaining(timeout).await,
+        };
+        self.report(Some(words)).await
+    }
+
+    /// Prints the report of a failure, or of a timeout with these words, after marking only the services that have caused it.
+    async fn report(&mut self, timeout: Option<String>) -> Failure {
+        let report = self.incident(timeout).investigate(&self.tracker.client).await;
+        if let Output::Compose(display) = &mut self.output {
+            let roots = report.roots();
+            for (name, progress) in &mut self.progress {
+                if roots.contains(name) {
+                    *progress = Progress::Failed(String::new());
+                } else if !progress.is_done() {
+                    *progress = Progress::Warned("Waiting", String::new());
+                }
+            }
+            display.show(&self.progress, true);
+        }
+        report.print()
+    }
+
+    fn incident(&self, timeout: Option<String>) -> Incident {
+        let mut failed = BTreeMap::new();
+        for (name, progress) in &self.progress {
+            let reason = match progress {
+                Progress::Failed(reason) => reason.clone(),
+                Progress::Done(_) | Progress::Warned(..) => continue,
+                Progress::Working(..) if timeout.is_none() => continue,
+                Progress::Working(_, summary) if summary.is_empty() => "no status yet".to_string(),
+                Progress::Working(_, summary) => summary.clone(),
+            };
+            let revision = self.tracker.view.services.get(name).map_or(0, |seen| seen.expected);
+            failed.insert(name.clone(), Failed { revision, reason });
+        }
+        Incident {
+            namespace: self.tracker.namespace.clone(),
+            failed,
+            timeout,
+            offers_rollback: self.tracker.offers_rollback,
+        }
+    }
+
+    /// Explains each service whose deletion has outlasted the timeout.
+    async fn report_remaining(&self, timeout: DurationMs) -> Failure {
+        let client = &self.tracker.client;
+        let remaining = self.progress.iter().filter(|(_, progress)| !progress.is_done());
+        for seen in remaining.filter_map(|(name, _)| self.tracker.view.services.get(name)) {
+            let service = &seen.service;
+            let request = ExplainRequest {
+                namespace: service.namespace.to_string(),
+                object: service.name.to_string(),
+                ..ExplainRequest::default()
+            };
+            let explained = client.cluster().explain(&request).await.unwrap_or_default();
+            let separator = if explained.summary.is_empty() { "" } else { ": " };
+            let reason = format!("still exists after {timeout}{separator}{}", explained.summary);
+            let error = ApiError::new(ErrorCode::Timeout, service.object(), reason).hint(explained.hint);
+            failure::print(&error);
+        }
+        Failure::REPORTED
+    }
+}
+
+impl Subject for Wait<'_> {
+    async fn check(&mut self) -> Result<Verdict, ApiError> {
+        if !self.tracker.is_synced() {
+            self.show(Verdict::Unknown);
+            return Ok(Verdict::Unknown);
+        }
+        let names = match self.names {
+            Some(names) => names,
+            None => &self.tracker.view.services.keys().cloned().collect(),
+        };
+        self.progress = self.tracker.progress(names, self.goal, &self.progress);
+        if self.tracker.watches_replicas && self.verdict() == Verdict::Failed {
+            self.progress = self.tracker.confirm(names, self.goal, &self.progress).await?;
+        }
+        let verdict = self.verdict();
+        self.show(verdict);
+        Ok(verdict)
+    }
+
+    async fn changed(&mut self) -> Result<(), ApiError> {
+        let is_animated = matches!(&self.output, Output::Compose(display) if display.is_animated());
+        let depends_on_time = is_animated || !self.tracker.settling.is_empty();
+        tokio::select! {
+            changed = self.tracker.changed() => changed,
+            () = sleep(FRAME.to_std()), if depends_on_time => Ok(()),
         }
     }
 }

@@ -6,15 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_env::{Env, System};
-use gantry_model::object::{
-    ConditionKind, ConditionReason, Replica, Rollout, Service, ServiceCondition, ServiceStatus, Slot, Suspension,
-};
+use gantry_model::object::{ConditionKind, ConditionReason, Replica, Service, ServiceStatus, Slot, Suspension};
 use gantry_model::phase::{Desired, Health, Phase, StateReason};
 use gantry_model::spec::{DependencyCondition, Mode, RestartCondition};
 use gantry_model::{DurationMs, Name, ReplicaId};
 
 use super::display::Progress;
-use crate::workflows::follow::CONFLICT_SETTLE_TIME;
+use super::seen::{Goal, Seen};
 use crate::workflows::report::meets;
 
 /// How long a container without a check or a port must run to count as ready. Compose polls at this interval.
@@ -26,34 +24,8 @@ const PAUSED_SETTLE_TIME: DurationMs = DurationMs(2000);
 /// For how long after a crash a restarted container is not called started.
 const CRASH_PERIOD: DurationMs = DurationMs(10_000);
 
-/// Number of failed pulls after which a command gives up. Compose tries once, and the cluster keeps trying.
-const PULL_ATTEMPTS_MAX: u32 = 3;
-
-/// What a command waits for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Goal {
-    /// Every slot has started the current revision, and no other replica gets new connections.
-    Started,
-    /// Like `Started`, and the replicas are ready or have completed.
-    Ready,
-    /// No replica runs.
-    Stopped,
-    /// The service is deleted.
-    Removed,
-}
-
-/// A service as last received.
-#[derive(Debug)]
-pub struct Seen {
-    pub service: Service,
-    /// Absent until the leader has seen the latest write of the service.
-    status: Option<ServiceStatus>,
-    /// The newest revision seen. A rollback to another one is a failure.
-    pub expected: u32,
-    /// The failed pulls that preceded the command.
-    earlier_pulls: u32,
-    pub is_deleted: bool,
-}
+/// How long a port conflict on some nodes is watched. The other nodes may be about to report it too.
+const CONFLICT_SETTLE_TIME: DurationMs = DurationMs(1000);
 
 /// The state of a project.
 #[derive(Debug, Default)]
@@ -116,17 +88,16 @@ impl View {
     pub fn progress(&self, name: &Name, goal: Goal) -> Progress {
         let seen = self.services.get(name);
         let Some(seen) = seen.filter(|seen| !seen.is_deleted) else {
-            // A job is deleted after its TTL.
-            let outcome = seen.and_then(|seen| seen.service.job.ended.as_deref());
-            return match goal {
-                Goal::Stopped | Goal::Removed => Progress::Done("Removed"),
-                Goal::Started | Goal::Ready if outcome.is_some_and(|end| end.failure.is_none()) => {
-                    Progress::Done("Exited")
+            return match (goal, seen) {
+                (Goal::Stopped | Goal::Removed | Goal::Absent, _) => Progress::Done("Removed"),
+                (Goal::Started | Goal::Ready | Goal::Converged, Some(seen)) => seen.outcome_after_deletion(),
+                (Goal::Started | Goal::Ready | Goal::Converged, None) => {
+                    Progress::Failed("was deleted before its outcome was seen".to_string())
                 }
-                Goal::Started | Goal::Ready => Progress::Failed("was deleted".to_string()),
             };
         };
         match goal {
+            Goal::Converged => seen.convergence(),
             Goal::Started | Goal::Ready => self.start_progress(seen, goal),
             Goal::Stopped if seen.service.suspension != Some(Suspension::Stopped) => {
                 Progress::Failed("was started again".to_string())
@@ -134,8 +105,21 @@ impl View {
             Goal::Stopped if seen.converged_by().is_some() => Progress::Done("Stopped"),
             Goal::Stopped => seen.working("Stopping"),
             Goal::Removed if !seen.service.deleting => Progress::Done("Removed"),
-            Goal::Removed => seen.working("Removing"),
+            Goal::Removed | Goal::Absent => seen.working("Removing"),
         }
+    }
+
+    /// Returns the leader's summary of each of these services that exists; `None` while one lacks a current status.
+    pub fn summaries<'a>(&self, names: impl Iterator<Item = &'a Name>) -> Option<Vec<String>> {
+        let mut lines = Vec::new();
+        for seen in names
+            .filter_map(|name| self.services.get(name))
+            .filter(|seen| !seen.is_deleted)
+        {
+            let summary = &seen.status.as_ref()?.summary;
+            lines.push(format!("{}/{}: {summary}", seen.service.namespace, seen.service.name));
+        }
+        Some(lines)
     }
 
     fn start_progress(&self, seen: &Seen, goal: Goal) -> Progress {
@@ -146,9 +130,9 @@ impl View {
         if self.is_paused(&service.name) {
             return Progress::Failed("is paused".to_string());
         }
-        let failure = seen.status.as_ref().and_then(|status| status.failure(seen.expected));
+        let failure = seen.failure();
         if let Some(defect) = seen.defect(goal) {
-            return Progress::Failed(defect.message.to_string());
+            return Progress::Failed(defect.to_string());
         }
         // The status is the only source for nodes that are skipped, for schedules and for stages.
         let is_converged = seen.converged_by().is_some_and(|reason| {
@@ -174,18 +158,8 @@ impl View {
         {
             return ready;
         }
-        if let Some(failure) = failure {
-            return Progress::Failed(failure.message.to_string());
-        }
-        let pulls = service.pull.attempts;
-        if let Some(image) = service
-            .next_pull()
-            .filter(|_| pulls >= PULL_ATTEMPTS_MAX && pulls > seen.earlier_pulls)
-        {
-            return Progress::Failed(format!("failed to pull image {image}: {}", service.pull.error));
-        }
-        if service.deleting && service.job.ended.is_none() {
-            return Progress::Failed("is being deleted".to_string());
+        if let Some(reason) = failure.map(str::to_string).or_else(|| seen.pull_failure()) {
+            return Progress::Failed(reason);
         }
         let mut replicas = self.replicas_of(&service.name);
         let is_unhealthy = |replica: &&Replica| {
@@ -305,14 +279,11 @@ impl View {
         let is_doubtful = match goal {
             Goal::Started => self.is_start_doubtful(seen),
             Goal::Ready => spec.ports.is_empty() && self.current(seen).any(is_unchecked),
-            Goal::Stopped | Goal::Removed => false,
+            Goal::Converged | Goal::Stopped | Goal::Removed | Goal::Absent => false,
         };
         if matches!(goal, Goal::Started | Goal::Ready) && self.is_paused(name) {
             PAUSED_SETTLE_TIME
-        } else if seen
-            .degraded()
-            .is_some_and(|degraded| degraded.reason == ConditionReason::PortPartlyPublished)
-        {
+        } else if seen.is_degraded_by(ConditionReason::PortPartlyPublished) {
             CONFLICT_SETTLE_TIME
         } else if (is_doubtful && seen.converged_by().is_none()) || (goal == Goal::Ready && has_guests) {
             UNCHECKED_SETTLE_TIME
@@ -386,33 +357,10 @@ pub fn has_started(replica: &Replica) -> bool {
     replica.observed.started_at.is_some() || matches!(replica.observed.phase, Phase::Running | Phase::Completed)
 }
 
-impl Seen {
-    fn converged_by(&self) -> Option<ConditionReason> {
-        let converged = self.status.as_ref()?.condition(ConditionKind::Converged)?;
-        converged.holds.then_some(converged.reason)
-    }
-
-    fn working(&self, text: &'static str) -> Progress {
-        let summary = self.status.as_ref().map(|status| status.summary.to_string());
-        Progress::Working(text, summary.unwrap_or_default())
-    }
-
-    fn degraded(&self) -> Option<&ServiceCondition> {
-        self.status.as_ref()?.condition(ConditionKind::Degraded)
-    }
-
-    /// Returns the defect that ends the wait for a goal. A running rollout handles the failures of its replicas itself.
-    fn defect(&self, goal: Goal) -> Option<&ServiceCondition> {
-        let is_rolling = self.service.rollout.as_deref().is_some_and(Rollout::is_running);
-        let defect = self.status.as_ref()?.defect()?;
-        (defect.reason == ConditionReason::PortUnpublished || (goal == Goal::Ready && !is_rolling)).then_some(defect)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use gantry_model::ServiceId;
-    use serde_json::{from_value, json};
+    use serde_json::{Value, from_value, json};
 
     use super::*;
 
@@ -445,6 +393,63 @@ mod tests {
         view
     }
 
+    /// Returns revision 1 of a service with the given job status.
+    fn service(job: &Value) -> Service {
+        let containers = json!([{ "name": "main", "spec": { "image": "i" } }]);
+        from_value(json!({
+            "id": ServiceId(1), "namespace": "shop", "name": "web", "revision": 1, "job": job,
+            "spec": { "mode": { "replicated": { "replicas": 1 } }, "template": { "containers": containers } },
+            "created_at": 0, "updated_at": 0,
+        }))
+        .expect("a service")
+    }
+
+    #[test]
+    fn deleted_service_fails_unless_it_is_a_completed_job() {
+        for (ended, expected) in [
+            (json!({ "at": 1 }), Progress::Done("Exited")),
+            (
+                json!({ "at": 1, "failure": "exit 1" }),
+                Progress::Failed("exit 1".to_string()),
+            ),
+            (Value::Null, Progress::Failed("was deleted".to_string())),
+        ] {
+            let mut view = View::default();
+            view.set_service(service(&json!({ "revision": 1, "ended": ended })), None, true);
+            for goal in [Goal::Started, Goal::Ready, Goal::Converged] {
+                assert_eq!(view.progress(&web(), goal), expected);
+            }
+            assert!(view.progress(&web(), Goal::Absent).is_done());
+        }
+    }
+
+    #[test]
+    fn service_that_is_gone_before_the_first_state_is_a_failure() {
+        assert!(View::default().progress(&web(), Goal::Converged).is_failed());
+        assert!(View::default().progress(&web(), Goal::Absent).is_done());
+    }
+
+    #[test]
+    fn rollback_before_the_watch_is_a_failure() {
+        let current = service(&json!({}));
+        let holds = |kind: &str| json!({ "kind": kind, "holds": true, "reason": "update_failed", "since": 0 });
+        let status: ServiceStatus = from_value(json!({
+            "service": current.id, "observed_generation": current.generation(), "observed_revision": 1, "summary": "",
+            "replicas": gantry_model::object::ReplicaCounts::default(),
+            "conditions": [holds("converged"), holds("rolled_back")],
+        }))
+        .expect("a status");
+        for (revision, succeeds) in [(1, true), (2, false)] {
+            let mut written = current.clone();
+            written.revision = revision;
+            let mut view = View::default();
+            view.set_service(written, None, false);
+            view.set_service(current.clone(), Some(status.clone()), false);
+            let progress = view.progress(&web(), Goal::Converged);
+            assert_eq!((progress.is_done(), progress.is_failed()), (succeeds, !succeeds));
+        }
+    }
+
     #[test]
     fn only_a_doubtful_start_is_watched_for_a_moment() {
         let running = [(1, 2, "run", "running"), (2, 2, "run", "running")];
@@ -456,7 +461,7 @@ mod tests {
 
     #[test]
     fn a_crash_loop_and_a_pause_are_no_start() {
-        let progress = |observed: serde_json::Value| {
+        let progress = |observed: Value| {
             let mut view = view(&[(1, 2, "run", "running"), (2, 2, "run", "running")]);
             let mut replica = view.replicas_of(&web()).next().expect("a replica").clone();
             replica.observed = from_value(observed).expect("a status");

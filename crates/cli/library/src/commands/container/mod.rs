@@ -1,4 +1,6 @@
 //! Docker-compatible commands for standalone containers on one node.
+//!
+//! They are frozen: fix them, but add new options only to the Docker API (`crates/api/docker`).
 
 mod copy;
 mod inspect;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use gantry_image_store::Store;
 use gantry_lifecycle::State;
+use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::{ApiError, Digest, ImageReference};
 
 use super::NodeService;
@@ -39,10 +40,8 @@ pub(super) fn of_replicas(shared: &Shared, store: &Store) -> Result<BTreeSet<Dig
     let started = started.filter_map(|image| image.digest);
     // The record of a replica names a new image only once that has been fetched.
     let view = shared.cluster_view.load_full();
-    let changed = view
-        .running()
-        .filter_map(|item| Some([item.with_current_images()?, item.changed_spec()]));
-    let assigned: Vec<_> = changed.flatten().collect();
+    let changed = view.running().filter(|item| item.with_current_images().is_some());
+    let assigned: Vec<_> = changed.map(ReplicaAssignment::extended_spec).collect();
     let specs = active.map(|record| &record.item.spec).chain(&assigned);
     let containers = specs.flat_map(|spec| spec.containers());
     let containers: Vec<_> = containers.collect();

@@ -175,7 +175,7 @@ impl Monitor {
         let view = self.shared.cluster_view.load();
         let mut replicas: Vec<_> = view
             .running()
-            .map(|replica| (replica.id, replica.changed_spec()))
+            .map(|replica| (replica.id, replica.extended_spec()))
             .filter(|(_, spec)| is_selected(spec))
             .collect();
         replicas.retain(|(id, _)| self.is_running(*id) && !self.shared.evictions.borrow().contains_key(id));

@@ -443,7 +443,7 @@ impl Supervisor {
     }
 
     fn note_auxiliaries(&mut self, item: &ReplicaAssignment) {
-        let spec = item.changed_spec();
+        let spec = item.extended_spec();
         let others = spec.template.container_ids(item.id).skip(1);
         self.auxiliaries.extend(others.map(|id| (id, item.id)));
     }

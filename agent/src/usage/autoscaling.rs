@@ -59,7 +59,7 @@ fn measured_containers(shared: &Shared) -> Vec<ReplicaId> {
     let view = shared.cluster_view.load();
     let mut containers = Vec::new();
     for replica in view.running() {
-        let spec = replica.changed_spec();
+        let spec = replica.extended_spec();
         if spec.needs_replica_metrics()
             && shared
                 .outbox

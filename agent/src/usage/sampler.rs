@@ -53,7 +53,7 @@ impl Sampler {
         let mut rows = Vec::new();
         for replica in view.replicas.values() {
             let key = ReplicaKey::of(replica);
-            let spec = replica.changed_spec();
+            let spec = replica.extended_spec();
             let observed = self.shared.outbox.observed(key.id);
             let Some(observed) = observed.filter(|own| own.phase <= Phase::Running) else {
                 continue;

@@ -143,10 +143,10 @@ fn find_unconfirmed(state: &State, namespace: &str, name: &str) -> Option<Volume
     for service in lookup::services_within(state, namespace) {
         for replica in state.replicas_of(service.id) {
             let is_pending = replica.node.is_none() && replica.is_active();
-            let Some(revision) = state.revision_of(service.id, replica.revision).filter(|_| is_pending) else {
+            let Some(spec) = state.effective_spec(replica).filter(|_| is_pending) else {
                 continue;
             };
-            let records = gantry_reconcile::unconfirmed_volumes(state, service, &revision.spec, replica.slot);
+            let records = gantry_reconcile::unconfirmed_volumes(state, service, &spec, replica.slot);
             if let Some(record) = records.into_iter().find(|record| record.name == name) {
                 return Some(record);
             }

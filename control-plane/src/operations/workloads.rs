@@ -201,8 +201,8 @@ fn render(call: &Call, state: &State, services: &[&Service]) -> api::Workloads {
             message
                 .node_names
                 .extend(node.map(|node| (node.id.to_string(), node.name.clone())));
-            let revision = state.revision_of(service.id, replica.revision);
-            let host = node.filter(|_| revision.is_some_and(|revision| revision.spec.host_network));
+            let spec = state.effective_spec(replica);
+            let host = node.filter(|_| spec.is_some_and(|spec| spec.host_network));
             let address = host.map(|node| (node.id.to_string(), host_of(&node.address).to_string()));
             message.node_addresses.extend(address);
         }

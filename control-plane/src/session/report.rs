@@ -110,7 +110,7 @@ pub fn measured(state: &State, node: NodeId, measured: &MetricsReport) -> Vec<Me
         let replica = state
             .replica(ReplicaId(item.replica))
             .filter(|replica| replica.node == Some(node))?;
-        let template = &state.revision_of(replica.service, replica.revision)?.spec.template;
+        let template = &state.effective_spec(replica)?.template;
         // A replica of an earlier revision may lack some of the containers.
         let sum = |names: &[Name], part: fn(&ReplicaUsage) -> u64| {
             if names.is_empty() {

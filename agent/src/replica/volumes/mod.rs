@@ -295,8 +295,7 @@ pub(super) async fn follow_changes(
         }
         let latest = shared.cluster_view.load().pod(item.id).cloned();
         if let Some(pod) = latest.filter(|pod| !pod.ephemeral_volumes.is_empty()) {
-            item.pod = Some(pod);
-            item.spec = item.changed_spec();
+            item.update_containers(pod);
         }
         // Without the lock, so that containers restart while no server responds.
         renew_at = shared
@@ -399,7 +398,7 @@ impl MountSteps {
             let reason = |error| format!("failed to prepare the subPath of the mount at {target}: {error}");
             paths::create_subpath(&root, Path::new(subpath)).map_err(|error| PrepareError::Blocked(reason(error)))?;
         } else {
-            check_subpath(&root, subpath)?;
+            check_subpath(&root, subpath).map_err(Failure::from)?;
         }
         mount.source = ReadySource::Volume {
             path: root.clone(),

@@ -48,8 +48,7 @@ impl Worker {
             }
         }
         self.memory_cap = None;
-        self.record.item.pod = Some(Arc::clone(pod));
-        self.record.item.spec = self.record.item.changed_spec();
+        self.record.item.update_containers(Arc::clone(pod));
         for index in count..self.record.item.spec.template.all().count() {
             let member = Member::ephemeral(self.record.container(index).0);
             self.step(Event::Added(Box::new(member)));

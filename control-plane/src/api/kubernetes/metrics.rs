@@ -135,11 +135,11 @@ fn subjects(
 }
 
 fn running(state: &State, replica: &Replica) -> Vec<Container> {
-    let revision = state.revision_of(replica.service, replica.revision);
-    let Some(revision) = revision.filter(|_| replica.observed.phase <= Phase::Running) else {
+    let spec = state.effective_spec(replica);
+    let Some(spec) = spec.filter(|_| replica.observed.phase <= Phase::Running) else {
         return Vec::new();
     };
-    let template = &revision.spec.template;
+    let template = &spec.template;
     let statuses = replica.observed.container_statuses(template).into_iter();
     let containers = statuses.filter(|status| status.state == RunState::Running);
     let containers = containers.map(|status| Container {

@@ -60,9 +60,9 @@ pub async fn admit_connection(
     // kubectl always names the container, so policies expect that.
     if subresource != "portforward"
         && options.text("container").is_empty()
-        && let Some(revision) = state.revision_of(replica.service, replica.revision)
+        && let Some(spec) = state.effective_spec(replica)
     {
-        options.set("container", revision.spec.template.first().name.as_str());
+        options.set("container", spec.template.first().name.as_str());
     }
     let mut admitted = options.clone();
     let result = admission.admit(&mut admitted).await;

@@ -270,8 +270,9 @@ impl RequestedImage<'_> {
     /// Returns whether a replica on the node needs the image, also through a change of its own such as an ephemeral container.
     fn is_needed_by_replica(&self, state: &State, node: NodeId) -> bool {
         for replica in state.replicas_on(node) {
-            if let Some(revision) = state.revision_of(replica.service, replica.revision)
-                && self.is_needed_by(&replica.metadata().changes.applied(&revision.spec))
+            if state
+                .extended_spec(replica)
+                .is_some_and(|spec| self.is_needed_by(&spec))
             {
                 return true;
             }

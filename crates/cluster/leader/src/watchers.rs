@@ -175,8 +175,8 @@ impl Watchers {
 /// that would only prolong the outage.
 fn has_successor(state: &State, replica: &Replica) -> bool {
     let frontends = state.frontends_of(replica);
-    let revision = state.revision_of(replica.service, replica.revision);
-    let has_no_frontend = revision.is_some_and(|revision| revision.spec.endpoint_mode == EndpointMode::None);
+    let spec = state.effective_spec(replica);
+    let has_no_frontend = spec.is_some_and(|spec| spec.endpoint_mode == EndpointMode::None);
     if has_no_frontend && frontends.is_empty() {
         return false;
     }

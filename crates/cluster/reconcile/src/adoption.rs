@@ -136,7 +136,7 @@ pub fn outlives_service(state: &State, service: &Service, replica: &Replica) -> 
     let mut owners = replica.metadata().owners.iter();
     let has_owner = service.metadata.selector.is_some() && owners.any(|owner| state.has_uid(owner.uid));
     let can_leave = || {
-        let revision = state.revision_of(service.id, replica.revision);
+        let revision = state.revision_without_changes(replica);
         revision.is_some_and(|revision| release_obstacle(service, &revision.spec).is_none())
     };
     (service.metadata.orphans_replicas || has_owner) && replica.is_active() && can_leave()
@@ -157,7 +157,7 @@ pub(crate) fn release_unselected(builder: &mut PlanBuilder<'_>) -> bool {
         return false;
     }
     let must_leave = |replica: &Replica| {
-        let revision = state.revision_of(service.id, replica.revision);
+        let revision = state.revision_without_changes(replica);
         revision.filter(|_| replica.is_active()).is_some_and(|revision| {
             !selects_replica(service, &revision.spec, &state.replica_labels(replica))
                 && release_obstacle(service, &revision.spec).is_none()
@@ -182,7 +182,7 @@ fn release_next(builder: &mut PlanBuilder<'_>, must_leave: &dyn Fn(&Replica) -> 
             ..SingleReplica::default()
         };
         let id = builder.fresh_service_id();
-        let spec: &ServiceSpec = builder.spec_of(replica.revision);
+        let spec: &ServiceSpec = builder.spec_without_changes(replica);
         builder.require_unchanged_metadata(replica);
         for op in release(replica, (service, spec), single, id, builder.view.now) {
             builder.push(op);
@@ -229,7 +229,7 @@ pub fn adopters<'a>(state: &'a State, source: &'a Service) -> impl Iterator<Item
 
 fn adopter<'a>(state: &'a State, source: &Service, replica: &Replica) -> Option<&'a Service> {
     let mut workloads = state.selecting_services(&source.namespace);
-    workloads.find(|workload| accepts(state, workload, source, replica))
+    workloads.find(|workload| accepts(state, workload, replica))
 }
 
 /// Iterates over the single replica of a service, or over the active replicas that its workload has orphaned.
@@ -257,8 +257,8 @@ fn single_replica<'a>(state: &'a State, source: &Service) -> Option<&'a Replica>
     (replica.is_active() && is_settled).then_some(replica)
 }
 
-fn accepts(state: &State, workload: &Service, source: &Service, replica: &Replica) -> bool {
-    let Some(RevisionRecord { spec, .. }) = state.revision_of(source.id, replica.revision) else {
+fn accepts(state: &State, workload: &Service, replica: &Replica) -> bool {
+    let Some(RevisionRecord { spec, .. }) = state.revision_without_changes(replica) else {
         return false;
     };
     let labels = state.replica_labels(replica);
@@ -301,7 +301,7 @@ fn own_slot(state: &State, workload: &Service, replica: &Replica) -> Option<Slot
         let index = digits.parse::<u32>().ok().filter(|index| index.to_string() == digits)?;
         Some(Slot::Index(index.checked_add(1)?))
     };
-    let spec = &state.revision_of(replica.service, replica.revision)?.spec;
+    let spec = &state.revision_without_changes(replica)?.spec;
     let naming = spec.template.identity.naming.as_ref()?;
     match (workload.spec.template.identity.naming.as_ref()?, naming) {
         (PodNaming::Ordinal { prefix }, PodNaming::Fixed(name)) => {
@@ -334,7 +334,7 @@ pub(crate) fn adopt(builder: &mut PlanBuilder<'_>) -> bool {
     }
     let adopted = state.adoptable_services(&workload.namespace).flat_map(|source| {
         let is_own = move |replica: &&Replica| {
-            accepts(state, workload, source, replica)
+            accepts(state, workload, replica)
                 && adopter(state, source, replica).is_some_and(|first| first.id == workload.id)
         };
         adoptable_replicas(state, source)
@@ -382,7 +382,7 @@ pub fn transfer(state: &State, replicas: &[&Replica], workload: &Service, now: T
     let mut revisions = BTreeMap::new();
     let mut transaction = Transaction::new(now, Vec::new());
     for replica in replicas {
-        let Some(source) = state.revision_of(replica.service, replica.revision) else {
+        let Some(source) = state.revision_without_changes(replica) else {
             continue;
         };
         let revision = revisions.entry((source.service, source.number)).or_insert_with(|| {

@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** a replica is retired at most once per plan, and never placed in the plan that retires it.
 
+use std::borrow::Cow;
 use std::cell::{LazyCell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -163,6 +164,16 @@ impl<'a> PlanBuilder<'a> {
         stored_spec(self.view, self.service, revision)
     }
 
+    /// Returns [the spec that a replica runs](Replica::effective_spec).
+    pub(crate) fn effective_spec(&self, replica: &Replica) -> Cow<'a, ServiceSpec> {
+        replica.effective_spec(self.spec_without_changes(replica))
+    }
+
+    /// Returns the spec that a replica was created from, and that its successor gets.
+    pub(crate) fn spec_without_changes(&self, Replica { revision, .. }: &Replica) -> &'a Arc<ServiceSpec> {
+        self.spec_of(*revision)
+    }
+
     /// Whether new replicas may have the revision.
     pub(crate) fn is_runnable(&self, revision: u32) -> bool {
         let is_own = |record: &RevisionRecord| {
@@ -311,7 +322,7 @@ impl<'a> PlanBuilder<'a> {
         }
         let state = self.view.state;
         let namespace = &self.service.namespace;
-        let spec = self.spec_of(replica.revision);
+        let spec = self.spec_without_changes(replica);
         let allowance = self.allowance.get_or_insert_with(|| Allowance::of(state, namespace));
         let lacks_room = allowance.check_room(spec).is_err();
         self.plan.awaits_quota |= lacks_room;
@@ -521,7 +532,7 @@ impl<'a> PlanBuilder<'a> {
         }
         let state = self.view.state;
         let hold = copies::hold(state, replica)
-            .or_else(|| volumes::await_confirmation(state, self.service, self.spec_of(replica.revision), replica.slot));
+            .or_else(|| volumes::await_confirmation(state, self.service, &self.effective_spec(replica), replica.slot));
         if let Some(explanation) = hold.map(Arc::new) {
             self.requeue_at(self.view.now.after(DISPUTE_POLL_INTERVAL));
             // A replica that this plan creates is explained by the next.
@@ -533,7 +544,7 @@ impl<'a> PlanBuilder<'a> {
             }
             return;
         }
-        let spec = self.spec_of(replica.revision);
+        let spec = &self.effective_spec(replica);
         let of_claims = pod_claims::preconditions(self.view.state, spec, replica);
         for condition in of_claims
             .into_iter()
@@ -568,7 +579,10 @@ impl<'a> PlanBuilder<'a> {
     }
 
     fn request(&self, replica: &Replica) -> Request {
-        let spec = self.spec_of(replica.revision);
+        let spec = &match self.effective_spec(replica) {
+            Cow::Owned(changed) => Arc::new(changed),
+            Cow::Borrowed(_) => Arc::clone(self.spec_without_changes(replica)),
+        };
         let slot = replica.slot;
         let predecessor = self.has_data(replica).then(|| self.last_user(slot)).flatten();
         let (mut volumes_on, mut volumes) = volumes::demand(self.view.state, (self.service, spec), slot, predecessor);
@@ -604,10 +618,7 @@ impl<'a> PlanBuilder<'a> {
             service_name: replica.service_name.clone(),
             slot: replica.slot,
             revision: replica.revision,
-            spec: match replica.metadata().changes.scheduled(spec) {
-                std::borrow::Cow::Owned(resized) => std::sync::Arc::new(resized),
-                std::borrow::Cow::Borrowed(_) => spec.clone(),
-            },
+            spec: Arc::clone(spec),
             node: match replica.slot {
                 Slot::Node(node) => Some(node),
                 Slot::Index(_) => replica.metadata().changes.node,
@@ -664,7 +675,7 @@ impl<'a> PlanBuilder<'a> {
 
     /// Whether the replica uses node-local storage.
     fn has_data(&self, replica: &Replica) -> bool {
-        let spec = self.spec_of(replica.revision);
+        let spec = self.effective_spec(replica);
         spec.has_local_data() || spec.has_writable_copies()
     }
 

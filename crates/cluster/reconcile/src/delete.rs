@@ -152,8 +152,8 @@ fn on_absent_node(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
 /// Whether an exclusive replica without a lease may still run on its unreachable node. While its record exists, the service cannot be
 /// created again, which would run the slot twice.
 fn is_unfenced(state: &State, replica: &Replica) -> bool {
-    let revision = state.revision_of(replica.service, replica.revision);
-    revision.is_some_and(|revision| exclusive::is_exclusive(&revision.spec) && !revision.spec.is_leased())
+    let spec = state.effective_spec(replica);
+    spec.is_some_and(|spec| exclusive::is_exclusive(&spec) && !spec.is_leased())
         && !replica.observed.phase.is_terminal()
         && replica.node.is_some_and(|node| state.node(node).is_some())
 }

@@ -58,7 +58,7 @@ pub(crate) fn complete(builder: &mut PlanBuilder<'_>, replica: &Replica) -> bool
 
 /// Whether the wait for watchers is within its limit, which also holds if this leader's clock is behind that of the last one.
 fn awaits_watchers(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
-    let timeout = builder.spec_of(replica.revision).template.watched_drain_timeout();
+    let timeout = builder.effective_spec(replica).template.watched_drain_timeout();
     let limit = timeout.min(WATCHERS_WAIT_MAX);
     let since = replica.desired_since.get().unwrap_or_default();
     since.0.abs_diff(builder.view.now.0) < limit.0

@@ -560,11 +560,10 @@ fn hint(state: &State, replica: &Replica) -> Hint {
 
 /// Whether an init container, not a sidecar, has exited without completing.
 fn has_failed_init(state: &State, replica: &Replica) -> bool {
-    let Some(revision) = state.revision_of(replica.service, replica.revision) else {
+    let Some(spec) = state.effective_spec(replica) else {
         return false;
     };
-    let mut init = revision
-        .spec
+    let mut init = spec
         .template
         .init_containers
         .iter()

@@ -33,7 +33,7 @@ fn is_on_unwritable_node(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
 /// Whether the replica completed and will not be restarted, such as a migration. Swarm counts this as a failure.
 fn is_finished(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
     let is_over = replica.observed.phase == Phase::Completed;
-    is_over && builder.spec_of(replica.revision).restart.condition != RestartCondition::Any
+    is_over && builder.effective_spec(replica).restart.condition != RestartCondition::Any
 }
 
 /// Whether a failure counts against the revision: it occurred within the monitor period or before the replica was ever
@@ -138,7 +138,7 @@ fn blocking_replica(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout) ->
         .get()
         .unwrap_or(old.created_at)
         .max(reachable_since(builder, old));
-    let spec = builder.spec_of(old.revision);
+    let spec = &*builder.effective_spec(old);
     let drained_at = stop_requested_at.after(old.drain_timeout(&spec.template));
     let grace = spec.shutdown_time();
     let grace = grace.max(builder.service.metadata.stop_timeout.unwrap_or_default());

@@ -131,7 +131,7 @@ pub(crate) fn blocks_placement(builder: &mut PlanBuilder<'_>, pending: &Replica)
     if running.all(|other| has_ended_unreachably(builder, other)) {
         return false;
     }
-    if !is_exclusive(builder.spec_of(pending.revision)) {
+    if !is_exclusive(&builder.effective_spec(pending)) {
         builder.delete_replica(pending);
     }
     true
@@ -159,7 +159,7 @@ pub(crate) fn unfenced(builder: &PlanBuilder<'_>, slot: Slot) -> Option<String> 
             && time_until_fenced(builder.view, replica).is_none()
             && let Some((reason, hint)) = explain(state, replica)
         {
-            return Some(format!("{}: {reason}; {hint}", display_name(state, replica)));
+            return Some(format!("{}: {reason}; {}", display_name(state, replica), hint.text));
         }
     }
     None
@@ -169,22 +169,20 @@ pub(crate) fn unfenced(builder: &PlanBuilder<'_>, slot: Slot) -> Option<String> 
 /// may run twice or is guaranteed to have stopped, or it has been fenced and replaced.
 #[must_use]
 pub fn may_abandon(state: &State, node: &Node, replica: &Replica, expired_for: DurationMs) -> bool {
-    let Some(revision) = state.revision_of(replica.service, replica.revision) else {
+    let Some(spec) = state.effective_spec(replica) else {
         return true;
     };
     let has_stopped =
         replica.desired >= Desired::Stop && wait(state, node, replica).is_some_and(|wait| wait <= expired_for);
-    let may_be_replaced = has_stopped || !is_exclusive(&revision.spec);
-    (may_be_replaced && !revision.spec.is_pinned()) || is_superseded(state, replica)
+    let may_be_replaced = has_stopped || !is_exclusive(&spec);
+    (may_be_replaced && !spec.is_pinned()) || is_superseded(state, replica)
 }
 
 /// Whether the slot has a later replica, which means that a leader has already fenced this one. This does not apply to a replica
 /// without a lease, or if the service has a revision that is not exclusive: under that one, a replica of any revision may have
 /// been created alongside it.
 fn is_superseded(state: &State, replica: &Replica) -> bool {
-    let is_leased = state
-        .revision_of(replica.service, replica.revision)
-        .is_some_and(|revision| revision.spec.is_leased());
+    let is_leased = state.effective_spec(replica).is_some_and(|spec| spec.is_leased());
     is_leased
         && state
             .revisions_of(replica.service)
@@ -223,13 +221,13 @@ fn time_until_fenced(view: &View<'_>, replica: &Replica) -> Option<DurationMs> {
 /// Returns how long a successor waits after the node's lease expires, or `None` if the node does not self-fence the
 /// replica.
 pub(crate) fn wait(state: &State, node: &Node, replica: &Replica) -> Option<DurationMs> {
-    let revision = state.revision_of(replica.service, replica.revision)?;
+    let spec = state.effective_spec(replica)?;
     let lease = state
         .cluster()
         .map(|cluster| cluster.config.inherited_lease())
         .unwrap_or_default();
-    let self_fences = node.facts.fences && revision.spec.is_leased();
-    self_fences.then(|| replacement_delay(lease, &revision.spec))
+    let self_fences = node.facts.fences && spec.is_leased();
+    self_fences.then(|| replacement_delay(lease, &spec))
 }
 
 /// Describes what the slot of an unreachable exclusive replica is waiting for, with a hint.

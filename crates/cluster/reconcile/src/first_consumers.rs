@@ -53,7 +53,7 @@ pub fn select_nodes(state: &State, now: Timestamp, offers: &VolumeOffers<'_>) ->
 
 /// Returns the request of a pod and the claims that wait for it; `None` if a gate or another claim keeps it from being placed.
 fn request_of(state: &State, service: &Service, replica: &Replica) -> Option<(Request, Vec<ResourceKey>)> {
-    let spec = &state.revision_of(service.id, replica.revision)?.spec;
+    let spec = &*state.effective_spec(replica)?;
     if scheduling_gates::explain(spec, replica.metadata()).is_some() {
         return None;
     }
@@ -78,7 +78,7 @@ fn request_of(state: &State, service: &Service, replica: &Replica) -> Option<(Re
         service_name: replica.service_name.clone(),
         slot,
         revision: replica.revision,
-        spec: Arc::new(replica.metadata().changes.scheduled(spec).into_owned()),
+        spec: Arc::new(spec.clone()),
         node: match slot {
             Slot::Node(node) => Some(node),
             Slot::Index(_) => replica.metadata().changes.node,

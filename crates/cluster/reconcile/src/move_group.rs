@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use gantry_model::object::{Availability, Node, NodeStatus, Replica, Service, Slot, VolumeRecord};
 use gantry_model::spec::{LocalKind, MountKind, VolumeRule};
 use gantry_model::volume_move::{MOVE_REPORTS_MAX, MOVE_VOLUMES_MAX, MovePhase, VolumeMove};
-use gantry_model::{ByteSize, NodeId, ServiceId};
+use gantry_model::{ByteSize, MilliCpu, NodeId, ServiceId};
 use gantry_scheduler::eligible;
 use gantry_state::State;
 
@@ -224,7 +224,7 @@ impl MoveGroup {
     /// # Errors
     /// Why the node cannot be the target.
     pub fn check_target(&self, state: &State, node: &Node) -> Result<(), MoveError> {
-        let reject = |problem| Err(MoveError::target(node, problem));
+        let reject = |error| Err(MoveError::target(node, error));
         if node.id == self.source && state.is_ready(node.id) {
             return reject(TargetProblem::IsSource);
         }
@@ -267,11 +267,11 @@ impl MoveGroup {
                 isolation,
                 image.map(|image| image.platform.as_str()),
             ) {
-                let problem = TargetProblem::Ineligible {
+                let error = TargetProblem::Ineligible {
                     service: service.object(),
                     filter: reason.to_string(),
                 };
-                return Err(MoveError::target(node, problem));
+                return Err(MoveError::target(node, error));
             }
         }
         Ok(())
@@ -282,8 +282,11 @@ impl MoveGroup {
         let incoming = self.incoming(state, node.id);
         let arriving = incoming.flat_map(|volume_move| users(state, volume_move.transfer.source, &volume_move.keys));
         let present = state.replicas_on(node.id).filter(|replica| replica.holds_resources());
-        let [used_cpu, used_memory] = reserved(state, present.chain(arriving));
-        let [cpu, memory] = reserved(state, users(state, self.source, &self.keys).into_iter());
+        let present = present.filter_map(|replica| Some(state.effective_spec(replica)?.reserved()));
+        let arriving = arriving.filter_map(|replica| reserved_by_successor(state, replica));
+        let [used_cpu, used_memory] = total(present.chain(arriving));
+        let moving = users(state, self.source, &self.keys).into_iter();
+        let [cpu, memory] = total(moving.filter_map(|replica| reserved_by_successor(state, replica)));
         let lacks_cpu = cpu > node.allocatable_cpu().0.saturating_sub(used_cpu);
         let lacks_memory = memory > node.allocatable_memory().0.saturating_sub(used_memory);
         lacks_cpu.then_some("CPU").or(lacks_memory.then_some("memory"))
@@ -356,11 +359,14 @@ fn slots_on(state: &State, node: NodeId) -> BTreeSet<Slot> {
     numbers.chain([1]).map(Slot::Index).collect()
 }
 
-/// The CPU and the memory that replicas reserve.
-fn reserved<'a>(state: &State, replicas: impl Iterator<Item = &'a Replica>) -> [u64; 2] {
-    let each =
-        replicas.filter_map(|replica| Some(state.revision_of(replica.service, replica.revision)?.spec.reserved()));
-    each.fold([0; 2], |sum, (cpu, memory)| {
+/// A move replaces a replica, and its successor has the size of the template.
+fn reserved_by_successor(state: &State, replica: &Replica) -> Option<(MilliCpu, ByteSize)> {
+    Some(state.revision_without_changes(replica)?.spec.reserved())
+}
+
+/// Adds up CPU and memory.
+fn total(reservations: impl Iterator<Item = (MilliCpu, ByteSize)>) -> [u64; 2] {
+    reservations.fold([0; 2], |sum, (cpu, memory)| {
         [sum[0].saturating_add(cpu.0), sum[1].saturating_add(memory.0)]
     })
 }

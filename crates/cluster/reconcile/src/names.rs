@@ -20,7 +20,7 @@ pub fn replica_name(state: &State, replica: &Replica) -> String {
 
 /// Returns the name of a replica's Kubernetes pod. A one-off command has only a copy of the spec, and so not of the name.
 pub(crate) fn pod_name(state: &State, replica: &Replica) -> Option<String> {
-    let spec = &state.revision_of(replica.service, replica.revision)?.spec;
+    let spec = &state.revision_without_changes(replica)?.spec;
     // A submitted pod that is never restarted is a one-off too.
     let is_copy = spec.is_one_off() && state.service(replica.service)?.managing_owner().is_none();
     spec.template

@@ -28,7 +28,7 @@ pub(crate) fn order(builder: &PlanBuilder<'_>, config: &UpdateConfig, slots: usi
         let is_continued = |replica: &Replica| {
             writable_layers::continues(builder.view.state, builder.service, replica, builder.service.revision)
         };
-        let mut outgoing = outgoing.map(|replica| (builder.spec_of(replica.revision), is_continued(replica)));
+        let mut outgoing = outgoing.map(|replica| (builder.spec_without_changes(replica), is_continued(replica)));
         is_service_stateless(builder)
             && outgoing.all(|(old, is_continued)| {
                 !is_continued && is_stateless(old) && !(has_host_port(old) && has_host_port(spec))
@@ -36,7 +36,7 @@ pub(crate) fn order(builder: &PlanBuilder<'_>, config: &UpdateConfig, slots: usi
     };
     let mut specs = builder
         .replicas()
-        .map(|replica| builder.spec_of(replica.revision))
+        .map(|replica| builder.spec_without_changes(replica))
         .chain([spec]);
     if stops_all && specs.any(|spec| takes_requests(spec)) && can_overlap() {
         return UpdateOrder::StartFirst;
@@ -92,7 +92,7 @@ pub(crate) fn fits_instead(
     leaves: impl Fn(&Replica) -> bool,
 ) -> bool {
     let state = builder.view.state;
-    let spec = builder.spec_of(pending.revision);
+    let spec = &*builder.effective_spec(pending);
     let node = outgoing.node.and_then(|id| state.node(id));
     let Some(node) = node.filter(|node| {
         node.is_schedulable_for(&spec.placement) && eligible(node, spec, builder.isolation, None).is_ok()
@@ -107,11 +107,8 @@ pub(crate) fn fits_instead(
         |replica: &&Replica| replica.holds_resources() && !(replica.service == pending.service && leaves(replica));
     let remaining = state.replicas_on(node.id).filter(stays);
     let (mut cpu, mut memory) = spec.reserved();
-    for replica in remaining {
-        let Some(record) = state.revision_of(replica.service, replica.revision) else {
-            continue;
-        };
-        let reserved = replica.metadata().changes.resized(&record.spec).reserved();
+    for other in remaining.filter_map(|replica| state.effective_spec(replica)) {
+        let reserved = other.reserved();
         cpu += reserved.0;
         memory += reserved.1;
     }

@@ -43,7 +43,7 @@ pub(crate) fn node_placement_status(builder: &PlanBuilder<'_>, replica: &Replica
         let message = format!("node {} is down", node.name);
         return PlacementStatus::Unreachable(StopReason::new(StopCause::NodeDown, message));
     }
-    if let Some(reason) = volumes::moved_away(builder.view.state, replica, builder.spec_of(replica.revision)) {
+    if let Some(reason) = volumes::moved_away(builder.view.state, replica, &builder.effective_spec(replica)) {
         return PlacementStatus::MustMigrate(reason.into());
     }
     if builder.is_pinned(replica.slot, replica.revision) && replica.slot.index().is_some() {
@@ -61,7 +61,7 @@ pub(crate) fn node_placement_status(builder: &PlanBuilder<'_>, replica: &Replica
         let message = format!("node {} cannot write to its disk: {cause}", node.name);
         return PlacementStatus::MustMigrate(StopReason::new(StopCause::Evicted, message));
     }
-    let spec = &*replica.metadata().changes.scheduled(builder.spec_of(replica.revision));
+    let spec = &*builder.effective_spec(replica);
     if node.is_shutting_down() && can_run_elsewhere(builder, replica, spec) {
         return PlacementStatus::MustMigrate(format!("node {} is shutting down", node.name).into());
     }

@@ -210,7 +210,7 @@ pub fn quota_usage(state: &State, namespace: &Name, quota: &ReplicaQuota, measur
             is_counted(state, replica) || (*measure == Measure::CountWithEnded && has_ended(service, replica))
         });
         let charges = counted.filter_map(|replica| {
-            let revision = state.revision_of(service.id, replica.revision)?;
+            let revision = state.revision_without_changes(replica)?;
             let charge = replica.metadata().changes.charge(&revision.spec, amount);
             Some(charge.max(sizes_in_effect(replica, &revision.spec).map_or(0, |spec| amount(&spec))))
         });

@@ -108,7 +108,7 @@ fn place_pending(builder: &mut PlanBuilder<'_>) {
         {
             continue;
         }
-        let gated = scheduling_gates::explain(builder.spec_of(replica.revision), replica.metadata());
+        let gated = scheduling_gates::explain(&builder.effective_spec(replica), replica.metadata());
         let explanation = gated.or_else(|| builder.gate_of_slot(replica.id, replica.slot, replica.revision));
         if explanation.is_none() {
             builder.place(replica);

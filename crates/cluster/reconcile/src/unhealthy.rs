@@ -15,10 +15,10 @@ pub fn is_kept_unhealthy(state: &State, replica: &Replica) -> bool {
 }
 
 fn runs_regardless(state: &State, replica: &Replica) -> bool {
-    let record = state.revision_of(replica.service, replica.revision);
+    let spec = state.effective_spec(replica);
     replica.is_active()
         && replica.observed.phase == Phase::Running
-        && record.is_some_and(|record| record.spec.template.all().all(|container| container.keeps_unhealthy))
+        && spec.is_some_and(|spec| spec.template.all().all(|container| container.keeps_unhealthy))
 }
 
 /// Whether the failed replicas of a rollout are merely unhealthy, and pausing it would preserve no ready replica.

@@ -226,8 +226,8 @@ fn stays_on_volume(state: &State, node: &Node, replica: &Replica, claim: &Volume
     replica.is_active()
         && state.claims_of(replica).iter().any(|used| used.key == claim.key)
         && state
-            .revision_of(replica.service, replica.revision)
-            .is_some_and(|revision| may_stay(node, &revision.spec, state.isolation(&replica.namespace)).is_ok())
+            .effective_spec(replica)
+            .is_some_and(|spec| may_stay(node, &spec, state.isolation(&replica.namespace)).is_ok())
 }
 
 /// Whether a volume name means the same data for this service as for others. Otherwise it uses whatever its node has.
@@ -256,7 +256,7 @@ pub(crate) fn keys_of(state: &State, replica: &Replica) -> Vec<String> {
     let Some(service) = state.service(replica.service) else {
         return Vec::new();
     };
-    let Some(revision) = state.revision_of(replica.service, replica.revision) else {
+    let Some(revision) = state.revision_without_changes(replica) else {
         return Vec::new();
     };
     group_keys(state, service, &revision.spec, replica.slot)
@@ -574,7 +574,7 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Hint)
         return None;
     }
     let node = state.node(replica.node?)?;
-    let spec = &state.revision_of(replica.service, replica.revision)?.spec;
+    let spec = &state.effective_spec(replica)?;
     let service = state.service(replica.service)?;
     if is_global(spec) || !is_pinned(state, service, spec, replica.slot) {
         return None;

@@ -296,12 +296,11 @@ impl SchedulerCache {
     /// Like [`Self::reservation_held`], with the sizes that the replica was granted.
     fn resized_reservation(&mut self, replica: &Replica, held: Option<&Allocation>) -> Arc<Reservation> {
         let mut reservation = self.reservation_held(replica, held);
-        let changes = &replica.metadata().changes;
-        if !changes.granted.is_empty()
+        if !replica.metadata().changes.granted.is_empty()
             && let Some(spec) = self.specs.get(&(replica.service, replica.revision))
         {
             let own = Arc::make_mut(&mut reservation);
-            (own.cpu, own.memory) = changes.resized(spec).reserved();
+            (own.cpu, own.memory) = replica.effective_spec(spec).reserved();
         }
         reservation
     }

@@ -133,7 +133,9 @@ impl SchedulerCache {
 
     /// Builds the request that would reschedule a placed replica.
     pub(crate) fn reschedule_request(&self, replica: &Replica) -> Option<Request> {
-        let spec = self.spec_of(replica.service, replica.revision)?;
+        // It is the successor that would be placed, without the changes of this replica.
+        let Replica { service, revision, .. } = *replica;
+        let spec = self.spec_of(service, revision)?;
         matches!(replica.slot, Slot::Index(_)).then(|| Request {
             replica: replica.id,
             service: replica.service,

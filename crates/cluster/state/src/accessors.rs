@@ -104,7 +104,7 @@ impl State {
         status_of, Key::Status(id), Status, ServiceStatus, (id: ServiceId)
     }
     getter! {
-        /// A revision of a service.
+        /// A revision of a service. For the spec of a replica, use [`Self::effective_spec`].
         revision_of, Key::Revision(service, number), Revision, RevisionRecord, (service: ServiceId, number: u32)
     }
     getter! {

@@ -147,7 +147,7 @@ impl State {
     }
 
     fn is_pod(&self, replica: &Replica) -> bool {
-        match self.revision_of(replica.service, replica.revision) {
+        match self.revision_without_changes(replica) {
             Some(record) => has_pods(&record.spec),
             None => self
                 .archived(Key::Revision(replica.service, replica.revision), Cause::Deleted)

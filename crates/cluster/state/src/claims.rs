@@ -81,7 +81,7 @@ impl State {
         if self.indexes.claim_settings.is_empty() {
             return Vec::new();
         }
-        let revision = self.revision_of(replica.service, replica.revision);
+        let revision = self.revision_without_changes(replica);
         revision.map_or_else(Vec::new, |revision| {
             let mut volumes = self.submitted_volumes(&revision.spec, replica.slot);
             let own = revision.spec.ephemeral_claims(replica.id, replica.slot);
@@ -94,7 +94,7 @@ impl State {
     #[must_use]
     pub fn claim_holder<'a>(&'a self, namespace: &'a Name, volume: &str) -> Option<&'a Replica> {
         let mounts = |replica: &&Replica| {
-            let revision = self.revision_of(replica.service, replica.revision);
+            let revision = self.revision_without_changes(replica);
             revision.is_some_and(|revision| {
                 revision
                     .spec

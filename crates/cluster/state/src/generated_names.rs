@@ -51,7 +51,7 @@ impl State {
             clustered.chain(unclustered.filter_map(|id| self.replica(id)))
         });
         candidates.find(|replica| {
-            let revision = self.revision_of(replica.service, replica.revision);
+            let revision = self.revision_without_changes(replica);
             let own = revision.and_then(|revision| revision.spec.template.identity.name(replica.id, replica.slot));
             own.as_deref() == Some(name)
         })

@@ -41,6 +41,7 @@ mod recoverable_volumes;
 mod registry;
 mod releases;
 mod replica_labels;
+mod replica_spec;
 mod resources;
 mod rewind;
 mod scaling_events;

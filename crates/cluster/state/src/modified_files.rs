@@ -79,7 +79,7 @@ impl State {
     /// Returns whether a modified file pins the replica.
     #[must_use]
     pub fn is_pinned_by_file(&self, replica: &Replica) -> bool {
-        let revision = self.revision_of(replica.service, replica.revision);
+        let revision = self.revision_without_changes(replica);
         revision.is_some_and(|revision| {
             !self
                 .file_claims(replica.service, &revision.spec, replica.slot)
@@ -89,7 +89,7 @@ impl State {
 
     /// Returns the records that the replica's writable files get once they are modified.
     fn file_records(&self, replica: &Replica) -> Vec<VolumeRecord> {
-        let revision = self.revision_of(replica.service, replica.revision);
+        let revision = self.revision_without_changes(replica);
         let copies = revision
             .into_iter()
             .flat_map(|revision| revision.spec.writable_copies());

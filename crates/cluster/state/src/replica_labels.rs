@@ -56,7 +56,7 @@ impl State {
     #[must_use]
     pub fn replica_labels(&self, replica: &Replica) -> Cow<'_, BTreeMap<String, String>> {
         let own = &replica.metadata().labels;
-        match self.revision_of(replica.service, replica.revision) {
+        match self.revision_without_changes(replica) {
             Some(revision) => own.apply(&revision.spec.template.labels),
             None => Cow::Owned(own.set.clone()),
         }

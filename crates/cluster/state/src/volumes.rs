@@ -230,7 +230,7 @@ impl State {
     /// The data that a replica uses.
     #[must_use]
     pub fn claims_of(&self, replica: &Replica) -> Vec<VolumeClaim> {
-        let Some(revision) = self.revision_of(replica.service, replica.revision) else {
+        let Some(revision) = self.revision_without_changes(replica) else {
             return Vec::new();
         };
         let submitted = &replica.extra.submitted_volumes;
@@ -249,7 +249,7 @@ impl State {
 
     /// Returns the innermost directory of the project that contains a host path of the replica.
     fn project_directory(&self, replica: &Replica, claim: &VolumeClaim) -> Option<ProjectMount> {
-        let revision = self.revision_of(replica.service, replica.revision)?;
+        let revision = self.revision_without_changes(replica)?;
         let containers = revision.spec.containers();
         let mounts = containers.flat_map(|container| container.project_mounts.iter());
         let containing = mounts.filter_map(|mount| match &mount.delivery {

@@ -16,6 +16,7 @@ mod messages;
 mod package;
 mod printing;
 mod promises;
+mod replica_specs;
 mod rocksdb;
 mod signing;
 mod sources;
@@ -47,7 +48,7 @@ commands:
             Compile RocksDB into DIR/librocksdb.a
   tidy      Check file headers, file lengths, terminology, variables, stored types, the CLI's printing, searches in
             messages, the daemons' file writes, programs, connections and lossy conversions, the tests that SECURITY.md
-            names, error types, the paths of Kubernetes fields, the dependencies between crates and import cycles";
+            names, error types, the paths of Kubernetes fields, lookups of a replica's spec, the dependencies between crates and import cycles";
 
 fn main() -> ExitCode {
     let command = std::env::args().nth(1);
@@ -83,6 +84,7 @@ fn tidy() -> Result<(), String> {
     findings.extend(sources.iter().flat_map(commands::check));
     findings.extend(sources.iter().flat_map(messages::check));
     findings.extend(string_errors::check(&sources));
+    findings.extend(sources.iter().flat_map(replica_specs::check));
     findings.extend(promises::check(&sources));
     findings.extend(writers::check(&sources));
     findings.extend(given_input::check(&sources));

@@ -191,7 +191,9 @@ fn holder(state: &State, claims: &Value) -> Option<Holder> {
 /// Returns the holder of the token of a replica's Docker socket. Its account needs no stored object.
 fn docker_socket_holder(state: &State, id: ReplicaId, expiry: Timestamp) -> Option<Holder> {
     let replica = live_replica(state, id)?;
-    pods::spec_of(state, replica).filter(|spec| spec.may_have_docker_socket())?;
+    state
+        .effective_spec(replica)
+        .filter(|spec| spec.may_have_docker_socket())?;
     let service = state.service(replica.service)?;
     let owner = service.owner.and_then(|owner| state.service(owner)).unwrap_or(service);
     let mut principal = principal(replica.namespace.as_str(), &owner.docker_socket_account());
@@ -229,7 +231,7 @@ fn live_replica(state: &State, id: ReplicaId) -> Option<&Replica> {
 /// Returns when the grace period of a stopping pod ends, whatever its node reports; `None` if it is meant to run.
 fn grace_end(state: &State, replica: &Replica) -> Option<Timestamp> {
     let service = state.service(replica.service)?;
-    let spec = pods::spec_of(state, replica)?;
+    let spec = state.effective_spec(replica)?;
     let own_grace = spec.shutdown_time();
     let of_service = service.metadata.stop_timeout;
     let of_replica = replica
@@ -289,7 +291,7 @@ pub fn issue_to_pod(
     let (replica, cluster) = replica
         .zip(state.cluster())
         .ok_or_else(|| denied("is not meant to run on this node"))?;
-    let spec = pods::spec_of(state, replica).map(|spec| replica.metadata().changes.applied(spec));
+    let spec = state.extended_spec(replica);
     let spec = spec.filter(|spec| spec.template.tokens().contains(projection));
     let spec = spec.ok_or_else(|| denied("does not mount this token"))?;
     let name = spec.template.identity.service_account.as_deref().unwrap_or_default();

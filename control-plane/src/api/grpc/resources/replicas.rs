@@ -101,7 +101,7 @@ fn not_found(requested: &ObjectMeta) -> ApiError {
 /// Returns how the requested metadata differs from what the replica has through its template and its service.
 fn own_metadata(state: &State, replica: &Replica, requested: &ObjectMeta) -> Result<ReplicaMetadata, ApiError> {
     let service = state.service(replica.service);
-    let revision = state.revision_of(replica.service, replica.revision);
+    let revision = state.revision_without_changes(replica);
     let (service, revision) = service.zip(revision).ok_or_else(|| not_found(requested))?;
     if service.metadata.single_replica.is_some() && !owners::is_released(service) {
         let error = ApiError::invalid(replica.object(), "has the metadata of a stored Pod");

@@ -78,7 +78,7 @@ fn searched(node: &Node, status: &Status<'_>) -> String {
 fn summary(state: &State, node: &Node, namespaces: &Namespaces, shares_max: usize) -> NodeSummary {
     let is_counted = |replica: &&Replica| replica.holds_resources() && namespaces.contains(replica.namespace.as_str());
     let mut replicas: Vec<&Replica> = state.replicas_on(node.id).filter(is_counted).collect();
-    replicas.sort_unstable_by_key(|replica| (replica.service, replica.revision));
+    replicas.sort_unstable_by_key(|replica| replica.service);
     let by_service = replicas.chunk_by(|left, right| left.service == right.service);
     let mut shares: Vec<(&[&Replica], ComputeAmount)> = by_service.map(|own| (own, reserved_by(state, own))).collect();
     let mut reserved = ComputeAmount::default();
@@ -115,16 +115,11 @@ fn summary(state: &State, node: &Node, namespaces: &Namespaces, shares_max: usiz
     }
 }
 
-/// Adds up the reservations of replicas of one service, which are in order of revision.
+/// Adds up the reservations of replicas.
 fn reserved_by(state: &State, replicas: &[&Replica]) -> ComputeAmount {
     let mut sum = ComputeAmount::default();
-    for same in replicas.chunk_by(|left, right| left.revision == right.revision) {
-        if let Some(revision) = same
-            .first()
-            .and_then(|replica| state.revision_of(replica.service, replica.revision))
-        {
-            add_amount(&mut sum, reservation(&revision.spec), count(same.len()));
-        }
+    for spec in replicas.iter().filter_map(|replica| state.effective_spec(replica)) {
+        add_amount(&mut sum, reservation(&spec), 1);
     }
     sum
 }

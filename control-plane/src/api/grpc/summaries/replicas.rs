@@ -99,9 +99,10 @@ fn node_name<'a>(state: &'a State, replica: &Replica) -> &'a str {
 
 fn summary(state: &State, replica: &Replica) -> ReplicaSummary {
     let observed = &replica.observed;
-    let revision = state.revision_of(replica.service, replica.revision);
-    let template = revision
-        .map(|revision| &revision.spec.template)
+    let spec = state.effective_spec(replica);
+    let template = spec
+        .as_deref()
+        .map(|spec| &spec.template)
         .filter(|template| template.all().count() > 1);
     let containers = template.into_iter().flat_map(|template| template.all());
     let stopping_at = replica.desired_since.get().filter(|_| replica.desired != Desired::Run);

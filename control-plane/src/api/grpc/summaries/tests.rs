@@ -490,3 +490,21 @@ fn texts_of_revisions_differ_only_in_the_changed_line() {
     );
     assert_eq!(text(3).unwrap_err().code, ErrorCode::NotFound);
 }
+
+#[test]
+fn node_shows_the_reservation_of_a_resized_replica() {
+    let mut state = cluster();
+    let replica = state.replicas_of(WEB).next().unwrap().clone();
+    let size = json!({ "container": "main", "resources": { "cpu_reservation": MilliCpu(1_000) } });
+    let mut metadata = Box::new(replica.metadata().clone());
+    metadata.changes.granted.push(from_value(size).unwrap());
+    commit(
+        &mut state,
+        vec![Op::SetMetadata {
+            replica: replica.id,
+            metadata,
+        }],
+    );
+    let list = read(&state, "", nodes::list, Default::default()).unwrap();
+    assert_eq!(list.nodes[1].reserved.unwrap().cpu_millis, 1_250);
+}

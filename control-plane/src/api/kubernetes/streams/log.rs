@@ -142,7 +142,7 @@ impl Options {
 /// Returns the reported state of a container that has run.
 fn observed(state: &State, replica: ReplicaId, container: &str) -> Option<ObservedContainer> {
     let replica = state.replica(replica)?;
-    let template = &state.revision_of(replica.service, replica.revision)?.spec.template;
+    let template = &state.effective_spec(replica)?.template;
     let mut all = replica.observed.container_statuses(template).into_iter();
     all.find(|status| status.name.as_str() == container && (status.started_at.is_some() || status.last_exit.is_some()))
 }

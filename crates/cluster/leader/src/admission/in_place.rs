@@ -35,7 +35,7 @@ pub struct Request {
 /// # Errors
 /// Fails if the result is not a valid spec, is too large or violates a LimitRange.
 pub fn change(state: &State, now: Timestamp, replica: &Replica, request: Request) -> Result<Decision, ApiError> {
-    let revision = state.revision_of(replica.service, replica.revision);
+    let revision = state.revision_without_changes(replica);
     let revision = revision.ok_or_else(|| ApiError::not_found(replica.object(), "not found"))?;
     let spec: &ServiceSpec = &revision.spec;
     let mut changes = TemplateChanges::clone(&replica.metadata().changes);
@@ -51,8 +51,10 @@ pub fn change(state: &State, now: Timestamp, replica: &Replica, request: Request
     }
     changes.deadline = request.deadline.or(changes.deadline);
     if let Some(placement) = request.placement {
+        let mut placed = spec.clone();
+        placed.placement.set_node_rules(&placement);
+        validate(replica, &placed)?;
         changes.placement = Some(placement);
-        validate(replica, &changes.scheduled(spec))?;
     }
     for (container, image, may_pull) in request.images {
         let (digest, pull) = pin(state, replica, &image, may_pull);
@@ -63,7 +65,7 @@ pub fn change(state: &State, now: Timestamp, replica: &Replica, request: Request
             digest,
             pull,
         });
-        validate(replica, &changes.applied(spec))?;
+        validate(replica, &changes.extended(spec))?;
     }
     for volume in request.volumes {
         let mut known = spec.template.volumes.iter().chain(&changes.ephemeral_volumes);
@@ -72,8 +74,8 @@ pub fn change(state: &State, now: Timestamp, replica: &Replica, request: Request
         }
     }
     for (container, may_pull) in request.added {
-        let ephemeral = ephemeral(state, replica, &changes.resized(spec), container, may_pull);
-        let mut extended = changes.applied(spec).into_owned();
+        let ephemeral = ephemeral(state, replica, &replica.effective_spec(spec), container, may_pull);
+        let mut extended = changes.extended(spec).into_owned();
         // Unlike a container of the template, it can also join an init container.
         extended.template.containers.push(Container {
             joins: Default::default(),
@@ -99,7 +101,7 @@ pub fn bind(state: &State, now: Timestamp, replica: &Replica, node: NodeId) -> T
 /// # Errors
 /// Fails as [`change`] does, if the replica has ended, and for any other resource.
 pub fn resize(state: &State, now: Timestamp, replica: &Replica, changes: Resources) -> Result<Decision, ApiError> {
-    let revision = state.revision_of(replica.service, replica.revision);
+    let revision = state.revision_without_changes(replica);
     let Some(revision) = revision.filter(|_| replica.is_active()) else {
         return Err(ApiError::conflict(replica.object(), "is not running"));
     };

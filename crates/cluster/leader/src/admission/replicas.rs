@@ -40,7 +40,7 @@ pub fn set_metadata(
     has_controller: bool,
 ) -> Result<Decision, ApiError> {
     let service = state.service(replica.service);
-    let Some((service, revision)) = service.zip(state.revision_of(replica.service, replica.revision)) else {
+    let Some((service, revision)) = service.zip(state.revision_without_changes(replica)) else {
         return Err(ApiError::not_found(replica.object(), "not found"));
     };
     let stored = replica.metadata();

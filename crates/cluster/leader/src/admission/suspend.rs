@@ -162,7 +162,7 @@ pub fn remove_replica(state: &State, env: &dyn Env, replica: &Replica) -> Result
         return Err(error.hint("stop it first, or use --force"));
     }
     let has_data = |other: &&Replica| {
-        let revision = state.revision_of(service.id, other.revision);
+        let revision = state.revision_without_changes(other);
         other.observed.started_at.is_some()
             && revision.is_some_and(|record| record.spec.has_local_data() || record.spec.has_writable_copies())
     };

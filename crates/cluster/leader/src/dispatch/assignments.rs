@@ -117,21 +117,12 @@ pub fn changes_set(change: &Change) -> bool {
 
 /// Returns the keys of the configs and secrets that a replica uses.
 pub fn data_keys(state: &State, replica: &Replica) -> Vec<AssignmentKey> {
-    let Some(spec) = spec_of(state, replica) else {
+    let Some(spec) = state.extended_spec(replica) else {
         return Vec::new();
     };
-    let changes = &replica.metadata().changes;
-    let extended = (!changes.ephemeral_containers.is_empty()).then(|| changes.applied(spec));
-    let spec = extended.as_deref().unwrap_or(spec);
     let referenced = spec.referenced_data();
     let current = referenced.filter_map(|(kind, name)| Some(state.data_named(kind, &replica.namespace, &name)?.id));
     spec.mounted_data().chain(current).map(AssignmentKey::Data).collect()
-}
-
-fn spec_of<'a>(state: &'a State, replica: &Replica) -> Option<&'a ServiceSpec> {
-    state
-        .revision_of(replica.service, replica.revision)
-        .map(|revision| revision.spec.as_ref())
 }
 
 /// Returns all replicas assigned to the node, including terminated ones, which still have files and logs there.
@@ -193,7 +184,7 @@ fn node_assignment(state: &State, id: NodeId) -> Option<NodeAssignment> {
 
 fn replica_assignment(state: &State, node: NodeId, id: ReplicaId) -> Option<ReplicaAssignment> {
     let replica = state.replica(id).filter(|replica| replica.node == Some(node))?;
-    let revision = state.revision_of(replica.service, replica.revision)?;
+    let revision = state.revision_without_changes(replica)?;
     Some(ReplicaAssignment {
         id,
         service: replica.service,
@@ -271,7 +262,7 @@ pub(super) fn stop_timeout(state: &State, replica: &Replica) -> Option<DurationM
     let of_service = service.metadata.stop_timeout.filter(|_| is_requested);
     let timeout = replica.metadata().stop_timeout.into_iter().chain(of_service).min()?;
     // Fencing relies on the grace periods of the spec.
-    let spec = &state.revision_of(replica.service, replica.revision)?.spec;
+    let spec = &state.effective_spec(replica)?;
     let fenced = spec.template.long_running().filter(|_| spec.is_leased());
     Some(
         fenced

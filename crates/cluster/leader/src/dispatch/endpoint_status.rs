@@ -177,7 +177,7 @@ fn selector_problem(state: &State, frontend: Frontend<'_>) -> Option<String> {
     let replicas = state.replicas_matching(namespace, &selector).into_iter();
     let running = replicas
         .filter(|replica| replica.is_active())
-        .filter_map(|replica| Some(&state.revision_of(replica.service, replica.revision)?.spec));
+        .filter_map(|replica| Some(&state.revision_without_changes(replica)?.spec));
     let specs: Vec<_> = current.map(|service| &service.spec).chain(running).collect();
     if specs.is_empty() {
         return Some(format!(

@@ -218,7 +218,7 @@ fn earlier_ports(state: &State, service: &Service, replica: &Replica) -> Option<
         // Its node was down until the rollout completed: ports that were closed then stay closed.
         None => {
             let is_open = |port: &&PortSpec| service.ports.iter().any(|current| current.published == port.published);
-            let earlier = state.revision_of(service.id, replica.revision)?;
+            let earlier = state.revision_without_changes(replica)?;
             earlier.spec.ports.iter().filter(is_open).cloned().collect()
         }
     };

@@ -108,7 +108,7 @@ fn has_same_protocol(first: &WeightedBackend, other: &WeightedBackend) -> bool {
 
 /// Returns the container port and protocol with which a replica serves a rule, according to its own revision.
 fn upstream<'a>(state: &'a State, replica: &Replica, rule: &'a IngressRule) -> Option<&'a WeightedBackend> {
-    let spec = &state.revision_of(replica.service, replica.revision)?.spec;
+    let spec = &state.revision_without_changes(replica)?.spec;
     let port = rule.own_port()?;
     let proxied = || spec.ingress.iter().filter(|declared| declared.own_port().is_some());
     let same = proxied().find(|declared| declared.has_same_match(rule));

@@ -35,7 +35,7 @@ impl PortFault {
         let served = targets(state, frontend).into_iter().filter(|target| target.is_served);
         let faults = Vec::from_iter(served.map(|target| {
             let replica = target.replica?;
-            let spec = &state.revision_of(replica.service, replica.revision)?.spec;
+            let spec = &state.effective_spec(replica)?;
             let port = mapping.map_or(Some(reference.port), |mapping| target.port(mapping))?;
             let mut declared = BTreeSet::from_iter(spec.ports.iter().map(|published| published.target));
             let is_examined = declared.contains(&port) || spec.ingress.iter().any(|rule| rule.own_port() == Some(port));

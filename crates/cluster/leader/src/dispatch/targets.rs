@@ -67,7 +67,7 @@ pub fn targets<'a>(state: &'a State, frontend: Frontend<'a>) -> Vec<Target<'a>> 
             let selected = state.replicas_matching(frontend.namespace, &LabelSelector::from_map(labels));
             let attached = selected.into_iter().filter_map(|replica| {
                 let spec = specs.entry((replica.service, replica.revision)).or_insert_with(|| {
-                    let revision = state.revision_of(replica.service, replica.revision)?;
+                    let revision = state.revision_without_changes(replica)?;
                     Some(&*revision.spec).filter(|spec| is_attached(spec, frontend))
                 });
                 target(replica, Origin::Selected((*spec)?))

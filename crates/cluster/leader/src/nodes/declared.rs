@@ -59,9 +59,9 @@ fn volumes(state: &State, node: &Node, known: Option<&NodeFacts>, now: Timestamp
 fn mounted_volumes(state: &State, node: NodeId) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for replica in state.replicas_on(node) {
-        let revision = state.revision_of(replica.service, replica.revision);
-        let Some(revision) = revision else { continue };
-        let mounts = revision.spec.containers().flat_map(|container| &container.mounts);
+        let spec = state.effective_spec(replica);
+        let Some(spec) = spec else { continue };
+        let mounts = spec.containers().flat_map(|container| &container.mounts);
         let volumes = mounts.filter_map(|mount| mount.kind.node_name());
         names.extend(volumes.map(|name| replica.slot.volume_name(name)));
     }

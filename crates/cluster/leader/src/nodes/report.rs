@@ -39,8 +39,8 @@ pub fn report(state: &State, node: NodeId, id: ReplicaId, mut report: Report) ->
             if observed.started_at.is_none() {
                 observed.started_at = replica.observed.started_at;
             }
-            if let Some(revision) = state.revision_of(replica.service, replica.revision) {
-                super::confidential::conceal(&revision.spec, &mut observed);
+            if let Some(spec) = state.effective_spec(replica) {
+                super::confidential::conceal(&spec, &mut observed);
             }
             if observed.message.len() > MESSAGE_BYTES_MAX {
                 observed.message = truncate(&observed.message, MESSAGE_BYTES_MAX).into();

@@ -338,11 +338,11 @@ impl PullAtStart {
     #[must_use]
     pub fn of(state: &State, node: NodeId, replica: ReplicaId, container: &str) -> Option<Self> {
         let replica = state.replica(replica)?;
-        let revision = state.revision_of(replica.service, replica.revision)?;
+        let revision = state.revision_without_changes(replica)?;
         let mut changes = TemplateChanges::clone(&replica.metadata().changes);
         // A container keeps its earlier image until the new one has been pulled.
         changes.images.retain(|changed| changed.digest.is_some());
-        let spec = changes.applied(&revision.spec);
+        let spec = changes.extended(&revision.spec);
         let is_assigned = replica.node == Some(node) && replica.holds_resources();
         let container = spec
             .template

@@ -226,7 +226,7 @@ fn move_candidates(state: &State, service: ServiceId) -> Vec<&Replica> {
         let Some(node) = replica.node else { continue };
         let (count, chosen) = nodes.entry(node).or_default();
         *count += 1;
-        let revision = state.revision_of(service, replica.revision);
+        let revision = state.revision_without_changes(replica);
         let is_movable = revision.is_some_and(|revision| !is_immovable(&revision.spec));
         if is_movable && replica.extra.relocation.is_none() && !state.is_pinned_by_file(replica) {
             // The highest slot is the most dispensable.

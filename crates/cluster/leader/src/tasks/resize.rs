@@ -82,8 +82,8 @@ impl Growth {
         if changes.requested.is_empty() || !replica.is_active() {
             return None;
         }
-        let spec = &state.revision_of(replica.service, replica.revision)?.spec;
-        let (held_cpu, held_memory) = changes.resized(spec).reserved();
+        let spec = &state.revision_without_changes(replica)?.spec;
+        let (held_cpu, held_memory) = replica.effective_spec(spec).reserved();
         let (cpu, memory) = spec.changed(&changes.requested, []).reserved();
         Some(Self {
             node: replica.node,

@@ -22,8 +22,7 @@ pub(super) fn check(step: &Step<'_>) -> Option<String> {
 
 fn violation(step: &Step<'_>, replica: &Replica, id: NodeId) -> Option<String> {
     let state = step.after;
-    let revision = state.revision_of(replica.service, replica.revision)?;
-    let spec = &*replica.metadata().changes.scheduled(&revision.spec);
+    let spec = &*state.effective_spec(replica)?;
     // Node pressure does not reject the successor of a replica that has terminated on the node.
     let is_predecessor =
         |other: &Replica| (other.service, other.slot) == (replica.service, replica.slot) && !other.holds_resources();

@@ -4,10 +4,8 @@ use super::Step;
 
 pub(super) fn check(step: &Step<'_>) -> Option<String> {
     step.placed().find_map(|new| {
-        let revision = step.before.revision_of(new.service, new.revision);
-        let node = new
-            .node
-            .filter(|_| revision.is_some_and(|revision| revision.spec.is_single_writer()))?;
+        let spec = step.before.effective_spec(new);
+        let node = new.node.filter(|_| spec.is_some_and(|spec| spec.is_single_writer()))?;
         let mut running = step.after.replicas_on(node).filter(|other| other.holds_resources());
         let other =
             running.find(|other| (other.service, other.slot) == (new.service, new.slot) && other.id != new.id)?;

@@ -16,7 +16,7 @@ use gantry_reconcile::{
 use crate::world::World;
 use crate::world::users::replicated;
 
-fn with_data(replicas: u32, volumes: VolumeRule) -> ServiceSpec {
+pub fn with_data(replicas: u32, volumes: VolumeRule) -> ServiceSpec {
     let mut spec = replicated(replicas);
     spec.placement.volumes = volumes;
     spec.template.containers[0].spec.mounts.push(volume("data"));

@@ -2,6 +2,7 @@
 
 mod autoscale;
 mod budgets;
+mod changed_replicas;
 mod conditions;
 mod cron;
 mod data;

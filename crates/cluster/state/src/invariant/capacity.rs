@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use gantry_model::object::Replica;
-use gantry_model::spec::ServiceSpec;
 use gantry_model::{ByteSize, MilliCpu, NodeId};
 
 use super::Findings;
@@ -13,13 +11,14 @@ pub(super) fn check(state: &State, id: NodeId, findings: &mut Findings) {
     let Some(node) = state.node(id) else { return };
     let mut cpu = MilliCpu::ZERO;
     let mut memory = ByteSize::ZERO;
-    let mut generic: BTreeMap<&str, u64> = BTreeMap::new();
-    for (replica, spec) in allocated_specs(state, id) {
-        let reserved = replica.metadata().changes.resized(spec).reserved();
+    let mut generic: BTreeMap<String, u64> = BTreeMap::new();
+    let holding = state.replicas_on(id).filter(|replica| replica.holds_resources());
+    for spec in holding.filter_map(|replica| state.effective_spec(replica)) {
+        let reserved = spec.reserved();
         cpu += reserved.0;
         memory += reserved.1;
         for (kind, value) in spec.reserved_generic() {
-            *generic.entry(kind).or_default() += value;
+            *generic.entry(kind.to_string()).or_default() += value;
         }
     }
     // Accounts for system reservations and overcommit, as the scheduler does.
@@ -38,7 +37,7 @@ pub(super) fn check(state: &State, id: NodeId, findings: &mut Findings) {
         ));
     }
     for (kind, allocated) in generic {
-        let allocatable = node.allocatable_generic(kind);
+        let allocatable = node.allocatable_generic(&kind);
         if allocated > allocatable {
             findings.add(format!(
                 "node {} has {allocatable} allocatable {kind} but {allocated} allocated",
@@ -46,9 +45,4 @@ pub(super) fn check(state: &State, id: NodeId, findings: &mut Findings) {
             ));
         }
     }
-}
-
-fn allocated_specs(state: &State, id: NodeId) -> impl Iterator<Item = (&Replica, &ServiceSpec)> {
-    let holding = state.replicas_on(id).filter(|replica| replica.holds_resources());
-    holding.filter_map(|replica| Some((replica, &*state.revision_of(replica.service, replica.revision)?.spec)))
 }

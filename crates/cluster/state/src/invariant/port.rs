@@ -10,7 +10,7 @@ use crate::State;
 pub(super) fn check(state: &State, id: NodeId, findings: &mut Findings) {
     let mut taken: Vec<(&PortSpec, &Replica)> = Vec::new();
     for replica in state.replicas_on(id).filter(|replica| replica.holds_resources()) {
-        let Some(record) = state.revision_of(replica.service, replica.revision) else {
+        let Some(record) = state.revision_without_changes(replica) else {
             continue;
         };
         let own = record.spec.ports.iter();

@@ -178,7 +178,7 @@ pub struct ReplicaAssignment {
     /// See [`crate::object::Replica::is_watched`]. Set only if `desired` is at least `Stop`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_watched: bool,
-    /// The spec of the replica's revision.
+    /// The spec of the replica's revision; see [`Self::extended_spec`]. In the record of a worker, it has the changes carried out so far.
     pub spec: Arc<ServiceSpec>,
     /// Set if the template [uses these values](crate::spec::ReplicaTemplate::uses_assigned_values), or the replica differs from it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -238,18 +238,28 @@ pub struct PodAssignment {
 }
 
 impl ReplicaAssignment {
-    /// Returns the spec with the replica's own sizes and its ephemeral containers.
+    /// Returns the spec with the replica's own sizes and images, and its ephemeral containers.
     #[must_use]
-    pub fn changed_spec(&self) -> Arc<ServiceSpec> {
+    pub fn extended_spec(&self) -> Arc<ServiceSpec> {
+        self.with_container_changes(self.with_current_images().as_ref().unwrap_or(&self.spec))
+    }
+
+    /// Replaces `pod`, and writes its sizes and ephemeral containers into `spec`. The images stay, since a new one has to be fetched first.
+    pub fn update_containers(&mut self, pod: Arc<PodAssignment>) {
+        self.pod = Some(pod);
+        self.spec = self.with_container_changes(&self.spec);
+    }
+
+    fn with_container_changes(&self, base: &Arc<ServiceSpec>) -> Arc<ServiceSpec> {
         let pod = self.pod.as_ref();
-        match pod.map(|pod| self.spec.changed(&pod.sizes, &pod.ephemeral_containers)) {
+        match pod.map(|pod| base.changed(&pod.sizes, &pod.ephemeral_containers)) {
             Some(Cow::Owned(mut spec)) => {
                 for volume in pod.iter().flat_map(|pod| &pod.ephemeral_volumes) {
                     spec.template.declare(volume);
                 }
                 Arc::new(spec)
             }
-            Some(Cow::Borrowed(_)) | None => Arc::clone(&self.spec),
+            Some(Cow::Borrowed(_)) | None => Arc::clone(base),
         }
     }
 

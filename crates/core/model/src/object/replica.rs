@@ -1,5 +1,6 @@
 //! One copy of a workload.
 
+use std::borrow::Cow;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use crate::boxed_or_default::static_default;
 use crate::explain::Explanation;
 use crate::phase::{Desired, Observed, Phase};
 use crate::slot::Slot;
-use crate::spec::SubmittedVolume;
+use crate::spec::{ServiceSpec, SubmittedVolume};
 use crate::{
     BoxedOrDefault, MaybeTime, Name, NodeId, ObjectKind, ObjectRef, ReplicaId, ReplicaRef, ServiceId, Timestamp,
 };
@@ -118,6 +119,16 @@ impl Replica {
         format!("{}.{}", self.service_name, self.slot)
     }
 
+    /// Returns the spec that it runs, given that of its revision: with its own sizes, images, deadline and placement. Only a replica that
+    /// has such changes gets a copy.
+    ///
+    /// Ephemeral containers are left out, because they must not affect its placement, readiness or outcome. Decisions about access
+    /// need the [extended](super::TemplateChanges::extended) spec, which has them.
+    #[must_use]
+    pub fn effective_spec<'a>(&self, of_revision: &'a ServiceSpec) -> Cow<'a, ServiceSpec> {
+        self.metadata().changes.effective(of_revision)
+    }
+
     /// Returns how long its stop signal waits for requests, given the template of its revision.
     #[must_use]
     pub fn drain_timeout(&self, template: &crate::spec::ReplicaTemplate) -> crate::DurationMs {
@@ -200,7 +211,7 @@ impl Replica {
 
     /// Returns whether another scheduler has yet to bind the replica, and no gate holds it back. `spec` is that of its revision.
     #[must_use]
-    pub fn awaits_scheduler(&self, spec: &crate::spec::ServiceSpec) -> bool {
+    pub fn awaits_scheduler(&self, spec: &ServiceSpec) -> bool {
         let metadata = self.metadata();
         let mut gates = spec.placement.scheduling_gates.iter();
         !spec.placement.scheduler.is_empty()

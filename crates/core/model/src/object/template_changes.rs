@@ -122,20 +122,38 @@ impl TemplateChanges {
             .or(container.spec.image_digest.as_ref())
     }
 
-    /// Returns `spec` with the granted sizes.
-    #[must_use]
-    pub fn resized<'a>(&self, spec: &'a ServiceSpec) -> Cow<'a, ServiceSpec> {
-        spec.changed(&self.granted, [])
-    }
-
-    /// Returns `spec` as the scheduler sees the replica. A client that has bound it has decided on the rules that a kubelet does not check.
-    #[must_use]
-    pub fn scheduled<'a>(&self, spec: &'a ServiceSpec) -> Cow<'a, ServiceSpec> {
-        let mut spec = self.resized(spec);
-        if let Some(rules) = &self.placement {
+    /// Implements [`Replica::effective_spec`](super::Replica::effective_spec).
+    pub(super) fn effective<'a>(&self, spec: &'a ServiceSpec) -> Cow<'a, ServiceSpec> {
+        // Every field is named, so that a new kind of change does not compile until it is considered here.
+        let Self {
+            granted,
+            images,
+            pulled: _,
+            deadline,
+            placement,
+            node,
+            ephemeral_containers: _,
+            ephemeral_volumes: _,
+            requested: _,
+            lacks_room: _,
+            resized_at: _,
+            source: _,
+        } = self;
+        let mut spec = spec.changed(granted, []);
+        // A container keeps its earlier image until the new one has been pulled.
+        for changed in images.iter().filter(|changed| changed.digest.is_some()) {
+            spec.to_mut()
+                .set_image(&changed.container, &changed.image, changed.digest.clone());
+        }
+        self.set_pulled_digests(&mut spec);
+        if deadline.is_some() {
+            spec.to_mut().job.replica_deadline = *deadline;
+        }
+        if let Some(rules) = placement {
             spec.to_mut().placement.set_node_rules(rules);
         }
-        if self.node.is_some() {
+        // A client that has bound the replica has decided on the rules that a kubelet does not check.
+        if node.is_some() {
             let placement = &mut *spec.to_mut().placement;
             placement.label_affinity.clear();
             placement.label_spread.clear();
@@ -179,9 +197,10 @@ impl TemplateChanges {
         added.chain(changed.map(|changed| (&mut changed.digest, &mut changed.pull)))
     }
 
-    /// Returns `spec` with the granted sizes, the ephemeral containers, and the changed and pulled images.
+    /// Returns `spec` with everything that the replica has asked to run, including its ephemeral containers and the images that are still
+    /// being pulled. This decides which images, secrets and privileges it uses. The placement and the deadline are those of `spec`.
     #[must_use]
-    pub fn applied<'a>(&self, spec: &'a ServiceSpec) -> Cow<'a, ServiceSpec> {
+    pub fn extended<'a>(&self, spec: &'a ServiceSpec) -> Cow<'a, ServiceSpec> {
         let added = self.ephemeral_containers.iter();
         let mut spec = spec.changed(&self.granted, added.map(|ephemeral| &ephemeral.container));
         for volume in &self.ephemeral_volumes {
@@ -191,22 +210,56 @@ impl TemplateChanges {
             let digest = changed.digest.clone();
             spec.to_mut().set_image(&changed.container, &changed.image, digest);
         }
-        if !self.pulled.is_empty() {
-            for container in spec.to_mut().template.all_mut() {
-                let digest = self.digest_of(container).cloned();
-                container.spec.image_digest = digest;
-            }
-        }
+        self.set_pulled_digests(&mut spec);
         spec
+    }
+
+    fn set_pulled_digests(&self, spec: &mut Cow<'_, ServiceSpec>) {
+        if self.pulled.is_empty() {
+            return;
+        }
+        for container in spec.to_mut().template.all_mut() {
+            let digest = self.digest_of(container).cloned();
+            container.spec.image_digest = digest;
+        }
     }
 
     /// Returns the largest `amount` of `spec` with the granted or the requested sizes, which is what a quota counts.
     #[must_use]
     pub fn charge(&self, spec: &ServiceSpec, amount: impl Fn(&ServiceSpec) -> u64) -> u64 {
-        let granted = amount(&self.resized(spec));
+        let granted = amount(&spec.changed(&self.granted, []));
         match self.requested.is_empty() {
             true => granted,
             false => granted.max(amount(&spec.changed(&self.requested, []))),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::spec::ContainerSpec;
+
+    #[test]
+    fn a_spec_is_copied_only_once_a_change_is_in_effect() {
+        let template = ServiceSpec {
+            template: ContainerSpec::default().into(),
+            ..ServiceSpec::default()
+        };
+        let mut changes = TemplateChanges::default();
+        changes.images.push(ChangedImage {
+            container: template.template.first().name.clone(),
+            image: "app:2".to_string(),
+            digest: None,
+            pull: PullStatus::default(),
+        });
+        assert!(matches!(changes.effective(&template), Cow::Borrowed(_)));
+        assert_eq!(changes.extended(&template).template.first().spec.image, "app:2");
+
+        changes.images[0].digest = Some("sha256:2".to_string());
+        changes.deadline = Some(DurationMs::secs(1));
+        let spec = changes.effective(&template);
+        assert_eq!(spec.template.first().spec.image, "app:2");
+        assert_eq!(spec.job.replica_deadline, changes.deadline);
     }
 }

@@ -101,7 +101,7 @@ pub(super) struct DiskSnapshot {
 
 impl Container {
     fn new(state: &State, replica: &Replica) -> Self {
-        let revision = state.revision_of(replica.service, replica.revision);
+        let revision = state.revision_without_changes(replica);
         let volumes = state.claims_of(replica).into_iter().map(|claim| match claim.kind {
             LocalKind::Anonymous => anonymous_volume(&claim.key, "", ANONYMOUS_TARGET),
             LocalKind::Named | LocalKind::Memory | LocalKind::Bind => claim.name,

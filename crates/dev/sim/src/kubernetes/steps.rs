@@ -135,7 +135,7 @@ fn is_hopeless_pod(state: &State, replica: &Replica) -> bool {
 pub fn forced_rollback(state: &State) -> Vec<Request> {
     let mut requests = Vec::new();
     for replica in state.replicas().filter(|replica| replica.is_active()) {
-        let Some(revision) = state.revision_of(replica.service, replica.revision) else {
+        let Some(revision) = state.revision_without_changes(replica) else {
             continue;
         };
         if Workload::of(&revision.spec) == Some(Workload::StatefulSet) && Behavior::of(&revision.spec) != Behavior::Good

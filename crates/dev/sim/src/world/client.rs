@@ -385,7 +385,7 @@ fn relabel(view: &State, env: &Seeded, choice: usize, (key, value): (&str, &str)
         .filter(differs)
         .collect();
     let chosen = candidates.get(choice % candidates.len().max(1));
-    let chosen = chosen.and_then(|replica| Some((*replica, view.revision_of(replica.service, replica.revision)?)));
+    let chosen = chosen.and_then(|replica| Some((*replica, view.revision_without_changes(replica)?)));
     let Some((replica, revision)) = chosen else {
         return Ok(Transaction::default());
     };

@@ -34,7 +34,7 @@ pub(super) fn on_missing_nodes(state: &State, now: Timestamp) -> impl Iterator<I
 }
 
 fn names_missing_node(state: &State, replica: &Replica) -> bool {
-    let template = pods::spec_of(state, replica).and_then(workloads::pod_template);
+    let template = pods::spec_without_changes(state, replica).and_then(workloads::pod_template);
     template.is_some_and(|pod| {
         let node = pod.text("spec.nodeName");
         !node.is_empty()

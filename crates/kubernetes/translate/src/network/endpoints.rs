@@ -99,7 +99,7 @@ impl<'a> Backends<'a> {
             "nodeName",
             replica.node.and_then(|id| state.node(id)).map(|node| node.name.clone()),
         );
-        let revision = state.revision_of(replica.service, replica.revision);
+        let revision = state.revision_without_changes(replica);
         if let Some(identity) = revision.map(|revision| &revision.spec.template.identity)
             && let Some(name) = identity.name(replica.id, replica.slot)
         {

@@ -225,7 +225,7 @@ impl Target<'_> {
         let name = source.text("name");
         let factor = if name == "cpu" { 1 } else { 1000 };
         let request = |replica: &&Replica| {
-            let spec = replica.metadata().changes.resized(pods::spec_of(self.state, replica)?);
+            let spec = self.state.effective_spec(replica)?;
             Some(requested(&spec, source).saturating_mul(factor)).filter(|request| *request > 0)
         };
         let requests: Option<Vec<u64>> = replicas.iter().map(request).collect();

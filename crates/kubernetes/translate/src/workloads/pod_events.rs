@@ -78,7 +78,8 @@ impl PodEvent {
 
 /// Returns the events of a replica, at most one for each reason and container.
 pub(crate) fn of(state: &State, replica: &Replica) -> Vec<PodEvent> {
-    let Some((service, spec)) = state.service(replica.service).zip(pods::spec_of(state, replica)) else {
+    let spec = state.effective_spec(replica);
+    let Some((service, spec)) = state.service(replica.service).zip(spec.as_deref()) else {
         return Vec::new();
     };
     let mut events = Vec::from_iter(pod_problem(state, service, replica));

@@ -153,13 +153,18 @@ pub fn is_visible(state: &State, replica: &Replica) -> bool {
     }
 }
 
-pub(crate) fn spec_of<'a>(state: &'a State, replica: &Replica) -> Option<&'a ServiceSpec> {
-    Some(&state.revision_of(replica.service, replica.revision)?.spec)
+/// Returns the spec of [`State::revision_without_changes`]. A pod is rendered from it, and then gets its changes as the client wrote them.
+pub(crate) fn spec_without_changes<'a>(state: &'a State, replica: &Replica) -> Option<&'a ServiceSpec> {
+    Some(&state.revision_without_changes(replica)?.spec)
 }
 
 /// A shared name must lead back to the service, which it does not in a copy of the spec such as a one-off command.
 fn naming_of<'a>(state: &'a State, replica: &Replica) -> Option<&'a PodNaming> {
-    let naming = spec_of(state, replica)?.template.identity.naming.as_ref()?;
+    let naming = spec_without_changes(state, replica)?
+        .template
+        .identity
+        .naming
+        .as_ref()?;
     match naming {
         PodNaming::Generated { .. } | PodNaming::Indexed { .. } => Some(naming),
         PodNaming::Ordinal { prefix: name } | PodNaming::Fixed(name) => {
@@ -243,7 +248,7 @@ impl Handler for Pods {
             Key::Resource(key) => state.resource(key).map(|stored| &stored.metadata.labels),
             Key::Replica(id) => {
                 let replica = state.replica(*id).filter(|replica| !replica.is_relabeled())?;
-                let spec = spec_of(state, replica)?;
+                let spec = spec_without_changes(state, replica)?;
                 (!spec.source.is_empty()).then_some(&spec.template.labels)
             }
             _ => None,
@@ -318,7 +323,7 @@ impl Handler for Pods {
         if subresource == "status" && !is_stored && matches!(new.text("status.phase"), "Failed" | "Succeeded") {
             let state = write.state().clone();
             let runs_always = |replica: &&Replica| {
-                replica.is_active() && spec_of(&state, replica).is_some_and(|spec| !spec.mode.is_job())
+                replica.is_active() && state.effective_spec(replica).is_some_and(|spec| !spec.mode.is_job())
             };
             if let Some(replica) = replica_named(&state, &key.namespace, &key.name).filter(runs_always) {
                 return eviction::stop(write, resource, replica, &DeleteOptions::default());
@@ -370,7 +375,7 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, prototypes: &mu
     let Some(mut object) = document::render(state, resource, entry) else {
         let replica = replica?;
         let service = state.service(replica.service)?;
-        let spec = spec_of(state, replica)?;
+        let spec = spec_without_changes(state, replica)?;
         let prototype = prototypes.entry((service.id, replica.revision));
         let prototype = prototype.or_insert_with(|| prototype_of(service, spec));
         return view(state, replica, &entry.key.name, prototype.clone());
@@ -396,12 +401,12 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, prototypes: &mu
         show_deletion(
             &mut object.value,
             service,
-            spec_of(state, replica)?,
+            spec_without_changes(state, replica)?,
             replica,
             deleted_at,
         );
     }
-    crate::policy::show_defaults(&mut object.value, spec_of(state, replica)?);
+    crate::policy::show_defaults(&mut object.value, spec_without_changes(state, replica)?);
     with_status(state, replica, object)
 }
 
@@ -421,12 +426,12 @@ fn with_status(state: &State, replica: &Replica, mut object: Object) -> Option<O
     if let Some(node) = node {
         object.value.set("spec.nodeName", node.name.as_str());
     }
-    let spec = in_place::with_images(spec_of(state, replica)?, replica);
+    let spec = state.effective_spec(replica)?;
     let mut status = pod_status::of(service, &spec, replica, node);
     in_place::show(&mut object.value, replica);
     binding::show(&mut object.value, state, &spec, replica);
     if let Some(node) = node {
-        in_place::show_sizes(&mut status, spec_of(state, replica)?, replica, node);
+        in_place::show_sizes(&mut status, spec_without_changes(state, replica)?, replica, node);
         pod_status::set_generation(&mut status, object.value.integer("metadata.generation").unwrap_or(1));
     }
     pod_status::show_mounts(&mut status, object.value.at("spec"));
@@ -455,7 +460,7 @@ fn with_status(state: &State, replica: &Replica, mut object: Object) -> Option<O
 /// Renders a pod that is not stored, by adding its own fields to `pod`, which has those of its revision.
 fn view(state: &State, replica: &Replica, name: &str, mut pod: Value) -> Option<Object> {
     let service = state.service(replica.service)?;
-    let spec = spec_of(state, replica)?;
+    let spec = spec_without_changes(state, replica)?;
     pod.set("metadata.name", name);
     pod.set("metadata.uid", uid_in(state, replica));
     pod.set("metadata.creationTimestamp", format_time(replica.created_at.0));

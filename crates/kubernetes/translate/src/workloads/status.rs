@@ -95,8 +95,8 @@ pub(super) fn count_available(state: &State, service: &Service, is_selected: imp
         .max();
     // An old ReplicaSet keeps its own `minReadySeconds`.
     let is_available = |replica: &&Replica| {
-        let revision = state.revision_of(service.id, replica.revision);
-        has_converged || revision.and_then(|revision| available_at(&revision.spec, replica)) <= latest
+        let spec = state.effective_spec(replica);
+        has_converged || spec.and_then(|spec| available_at(&spec, replica)) <= latest
     };
     let ready = state
         .replicas_of(service.id)

@@ -132,3 +132,13 @@ fn the_gated_pod_of_a_workload_can_be_narrowed_and_waits_for_its_new_image() {
     cluster.apply("Pod/db-0", "spec: {containers: [{name: main, image: 'app:v2'}]}");
     assert_eq!(cluster.get("Pod/db-0").text("spec.nodeName"), "n3");
 }
+
+#[test]
+fn the_events_of_a_pod_name_its_changed_image() {
+    let mut cluster = Cluster::new();
+    cluster.apply("StatefulSet/db", "{}");
+    cluster.apply("Pod/db-0", "spec: {containers: [{name: main, image: 'app:v2'}]}");
+    let events = cluster.events("Normal");
+    let pulled = events.iter().find(|event| event.starts_with("Pod/db-0 Pulled"));
+    assert!(pulled.is_some_and(|event| event.contains("app:v2")), "{events:?}");
+}

@@ -282,8 +282,8 @@ fn live_host_access(state: &State, service: &Service) -> Option<String> {
         let changes = &replica.metadata().changes;
         if !changes.ephemeral_containers.is_empty()
             && replica.holds_resources()
-            && let Some(revision) = state.revision_of(service.id, replica.revision)
-            && let Some(setting) = host_access_of(state, namespace, &changes.applied(&revision.spec))
+            && let Some(spec) = state.extended_spec(replica)
+            && let Some(setting) = host_access_of(state, namespace, &spec)
         {
             return Some(setting);
         }

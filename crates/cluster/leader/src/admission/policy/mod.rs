@@ -99,10 +99,10 @@ impl<'a> Writes<'a> {
         }
         if !has_same_images(stored, changes)
             && let Some(service) = state.service(replica.service)
-            && let Some(revision) = state.revision_of(replica.service, replica.revision)
+            && let Some(revision) = state.revision_without_changes(replica)
         {
             self.extended.push(Service {
-                spec: Arc::new(changes.applied(&revision.spec).into_owned()),
+                spec: Arc::new(changes.extended(&revision.spec).into_owned()),
                 ..service.clone()
             });
         }

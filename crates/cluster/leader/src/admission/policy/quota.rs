@@ -283,13 +283,11 @@ impl Quantity {
         if changes.desired().is_empty() || replica.observed.phase.is_terminal() {
             return 0;
         }
-        state
-            .revision_of(replica.service, replica.revision)
-            .map_or(0, |revision| {
-                let charged = changes.charge(&revision.spec, |spec| self.per_replica(spec));
-                let held = sizes_in_effect(replica, &revision.spec).map_or(0, |spec| self.per_replica(&spec));
-                charged.max(held).saturating_sub(self.per_replica(&revision.spec))
-            })
+        state.revision_without_changes(replica).map_or(0, |revision| {
+            let charged = changes.charge(&revision.spec, |spec| self.per_replica(spec));
+            let held = sizes_in_effect(replica, &revision.spec).map_or(0, |spec| self.per_replica(&spec));
+            charged.max(held).saturating_sub(self.per_replica(&revision.spec))
+        })
     }
 
     /// Returns the setting that a container must have, which is 0 if unset, and its reservation; `None` for a count.
@@ -338,7 +336,7 @@ impl Quantity {
                     Self::Services => 0,
                     Self::Replicas => 1,
                     Self::Cpu | Self::Memory => state
-                        .revision_of(service.id, replica.revision)
+                        .revision_without_changes(replica)
                         .map_or(0, |revision| self.per_replica(&revision.spec)),
                 });
             }

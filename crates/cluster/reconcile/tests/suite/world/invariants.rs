@@ -37,10 +37,9 @@ fn check_capacity(world: &World, node: &Node, holding: &[&Replica]) {
     let spec = |replica: &Replica| {
         world
             .state
-            .revision_of(replica.service, replica.revision)
+            .effective_spec(replica)
             .expect("its revision is retained")
-            .spec
-            .clone()
+            .into_owned()
     };
     let cpu: u64 = holding
         .iter()

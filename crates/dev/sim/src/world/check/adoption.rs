@@ -7,8 +7,8 @@ use super::Checker;
 impl Checker {
     /// Checks a replica that has moved to another service.
     pub(super) fn check_transfer(&mut self, now: u64, before: &Replica, after: &Replica) {
-        let old = self.before.revision_of(before.service, before.revision);
-        let new = self.state.revision_of(after.service, after.revision);
+        let old = self.before.revision_without_changes(before);
+        let new = self.state.revision_without_changes(after);
         let is_same = old
             .zip(new)
             .is_some_and(|(old, new)| !old.spec.replaces_replicas(&new.spec));

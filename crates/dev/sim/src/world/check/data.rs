@@ -52,7 +52,7 @@ impl Checker {
         if self.state.node(node).is_none() {
             self.writes.node_removed(index, node);
         }
-        let revision = self.state.revision_of(replica.service, replica.revision);
+        let revision = self.state.revision_without_changes(replica);
         let Some(cache) = revision.filter(|revision| revision.spec.placement.volumes != VolumeRule::Stay) else {
             return;
         };

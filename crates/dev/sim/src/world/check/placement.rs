@@ -17,10 +17,7 @@ impl Checker {
             .collect();
         // A node's labels may change while an earlier placement decision is in flight.
         let changed = self.nodes_changed.get(&node).copied().unwrap_or(0);
-        let spec = self
-            .state
-            .revision_of(replica.service, replica.revision)
-            .map(|revision| revision.spec.clone());
+        let spec = self.state.effective_spec(replica);
         if let (Some(record), Some(spec)) = (self.state.node(node), spec)
             && now > changed + RACE_MS
             && let Err(reason) =
@@ -44,14 +41,13 @@ impl Checker {
             .filter(|replica| replica.is_active())
             .find_map(|replica| {
                 let node = self.state.node(replica.node?)?;
-                let record = self.state.revision_of(replica.service, replica.revision)?;
+                let spec = self.state.effective_spec(replica)?;
                 // Of all pods, only those of a DaemonSet leave a node that no longer matches.
-                if Workload::of(&record.spec).is_some_and(|workload| workload != Workload::DaemonSet) {
+                if Workload::of(&spec).is_some_and(|workload| workload != Workload::DaemonSet) {
                     return None;
                 }
                 let reason =
-                    gantry_scheduler::eligible(node, &record.spec, self.state.isolation(&replica.namespace), None)
-                        .err()?;
+                    gantry_scheduler::eligible(node, &spec, self.state.isolation(&replica.namespace), None).err()?;
                 Some(format!(
                     "{} remains on ineligible node {}: {reason}",
                     replica.object(),

@@ -32,7 +32,7 @@ const QUOTA: &str = "ResourceQuota/pods";
 const BUDGET: &str = "PodDisruptionBudget/web";
 
 pub(super) fn workload_of(state: &State, replica: &Replica) -> Option<Workload> {
-    Workload::of(&state.revision_of(replica.service, replica.revision)?.spec)
+    Workload::of(&state.revision_without_changes(replica)?.spec)
 }
 
 /// A StatefulSet or Pod that is deleted and created again has another service but the same pod names. A new Job has new indexes.

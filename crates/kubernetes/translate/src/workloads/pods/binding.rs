@@ -13,7 +13,7 @@ use gantry_model::spec::ServiceSpec;
 use gantry_state::State;
 use serde_json::{Value, json};
 
-use super::{Pods, replica_named, spec_of};
+use super::{Pods, replica_named};
 use crate::storage::SELECTED_NODE;
 use crate::workloads::services;
 use crate::{Handler, ObjectKey, Put, Write, document};
@@ -35,7 +35,8 @@ pub fn bind(write: &mut Write<'_>, key: &ObjectKey, binding: &Value) -> Result<(
     };
     let replica = replica_named(&state, &key.namespace, &key.name);
     let is_selected = |replica: &Replica| {
-        let has_claims = spec_of(&state, replica)
+        let has_claims = state
+            .effective_spec(replica)
             .is_some_and(|spec| spec.replica_volumes(replica.id, replica.slot).next().is_some());
         has_claims && replica.metadata().changes.node == Some(node.id)
     };
@@ -62,10 +63,10 @@ pub(crate) fn bind_first_consumer(write: &mut Write<'_>, claim: &Value) -> Resul
         return Ok(());
     };
     let is_waiting = |replica: &&Replica| {
-        spec_of(&state, replica).is_some_and(|spec| {
-            replica.awaits_scheduler(spec)
+        state.effective_spec(replica).is_some_and(|spec| {
+            replica.awaits_scheduler(&spec)
                 && spec.replica_volumes(replica.id, replica.slot).any(|own| own == volume)
-                && may_select(&state, node, replica, spec)
+                && may_select(&state, node, replica, &spec)
         })
     };
     let replicas = services(&state, Some(&key.namespace)).flat_map(|service| state.replicas_of(service.id));
@@ -77,10 +78,9 @@ pub(crate) fn bind_first_consumer(write: &mut Write<'_>, claim: &Value) -> Resul
 
 /// Whether a pod's own rules admit the node. The right to annotate a claim must not override taints and cordons, as that to bind does.
 fn may_select(state: &State, node: &Node, replica: &Replica, spec: &ServiceSpec) -> bool {
-    let spec = replica.metadata().changes.scheduled(spec);
     (replica.slot.index().is_some() || replica.slot == Slot::Node(node.id))
         && node.is_schedulable_for(&spec.placement)
-        && gantry_scheduler::eligible(node, &spec, state.isolation(&replica.namespace), None).is_ok()
+        && gantry_scheduler::eligible(node, spec, state.isolation(&replica.namespace), None).is_ok()
 }
 
 /// Shows the node that a pod is bound to before it is placed, and for another scheduler the node that a DaemonSet's pod is for.

@@ -9,7 +9,7 @@ use gantry_model::object::Replica;
 use gantry_state::{Key, State};
 use serde_json::Value;
 
-use super::{Pods, is_visible, prototype_of, spec_of, view};
+use super::{Pods, is_visible, prototype_of, spec_without_changes, view};
 use crate::handler::Encoder;
 use crate::workloads::pod_status;
 use crate::{Entry, Handler};
@@ -31,7 +31,7 @@ pub(super) fn encoder(state: &State) -> Encoder<'_> {
         let Key::Replica(id) = entry.source else { return None };
         let replica = state.replica(id).filter(|replica| is_visible(state, replica))?;
         // Its own metadata would replace some of the shared fields.
-        if !replica.extra.is_default() || !spec_of(state, replica)?.placement.scheduler.is_empty() {
+        if !replica.extra.is_default() || !spec_without_changes(state, replica)?.placement.scheduler.is_empty() {
             return None;
         }
         let shared = revisions.entry((replica.service, replica.revision));
@@ -47,7 +47,7 @@ pub(super) fn encoder(state: &State) -> Encoder<'_> {
 impl Shared {
     /// Returns `None` if the template has a field that a pod would replace.
     fn of(state: &State, replica: &Replica) -> Option<Self> {
-        let mut prototype = prototype_of(state.service(replica.service)?, spec_of(state, replica)?);
+        let mut prototype = prototype_of(state.service(replica.service)?, spec_without_changes(state, replica)?);
         prototype.remove_at("metadata.name");
         (prototype.has("spec.containers") && !prototype.has("spec.nodeName")).then(|| Self {
             metadata: prototype.at("metadata").to_string(),

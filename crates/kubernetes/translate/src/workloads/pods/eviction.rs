@@ -89,11 +89,14 @@ pub(super) fn stop_operation(replica: &Replica, options: &DeleteOptions) -> Op {
 
 /// As in Kubernetes, a later request can only shorten the period.
 fn set_grace_period(write: &mut Write<'_>, replica: &Replica, period: DurationMs) -> Result<(), Status> {
-    let stopping = pods::spec_of(write.state(), replica).filter(|_| replica.desired > Desired::Run);
+    let stopping = write
+        .state()
+        .effective_spec(replica)
+        .filter(|_| replica.desired > Desired::Run);
     let current = replica
         .metadata()
         .stop_timeout
-        .or(stopping.map(ServiceSpec::shutdown_time));
+        .or(stopping.as_deref().map(ServiceSpec::shutdown_time));
     if current.is_some_and(|current| current <= period) {
         return Ok(());
     }
@@ -108,7 +111,7 @@ fn set_grace_period(write: &mut Write<'_>, replica: &Replica, period: DurationMs
 pub(crate) fn explain_unreachable(state: &State, replica: &Replica) -> Option<String> {
     let is_stranded = |node: &NodeId| replica.holds_resources() && !state.is_ready(*node);
     let node = &state.node(replica.node.filter(is_stranded)?)?.name;
-    let spec = pods::spec_of(state, replica)?;
+    let spec = &*state.effective_spec(replica)?;
     let waits = spec.is_pinned() || (is_exclusive(spec) && !spec.is_leased());
     let successor = if waits { ", and is not replaced," } else { "" };
     Some(format!(

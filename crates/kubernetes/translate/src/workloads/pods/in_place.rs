@@ -3,8 +3,6 @@
 //!
 //! **Invariant:** only the replica stores them. They are laid over a pod when it is read, and taken off before its document is written.
 
-use std::borrow::Cow;
-
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::quantity::Quantity;
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
@@ -17,7 +15,7 @@ use gantry_state::State;
 use serde_json::{Value, json};
 
 use super::scheduling::spec_without_gates;
-use super::{replica_named, spec_of};
+use super::{replica_named, spec_without_changes};
 use crate::pod::in_place::{ephemeral_container, size};
 use crate::pod::{Input, active_deadline, node_rules};
 use crate::{ObjectKey, Write, document, runtime_classes, status_of};
@@ -55,7 +53,8 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, old: &Value, n
     let state = write.state().clone();
     let key = ObjectKey::of(new);
     let replica = replica_named(&state, &key.namespace, &key.name);
-    let Some((replica, spec)) = replica.and_then(|replica| Some((replica, spec_of(&state, replica)?))) else {
+    let Some((replica, spec)) = replica.and_then(|replica| Some((replica, spec_without_changes(&state, replica)?)))
+    else {
         // The document of a gated pod becomes its template, with the new sizes.
         if old.has("spec.schedulingGates") && !new.has(EPHEMERAL_CONTAINERS) {
             return Ok(());
@@ -150,19 +149,10 @@ fn warn_of_images(write: &mut Write<'_>, replica: &Replica) {
                 changed.container.as_str(),
                 changed.pull.error
             ));
-        } else if spec_of(&state, replica).is_some_and(|spec| spec.image_pull.pending) {
+        } else if spec_without_changes(&state, replica).is_some_and(|spec| spec.image_pull.pending) {
             write.warn("the pod still waits for the images of its template: change that instead");
         }
     }
-}
-
-/// Returns `spec` with the changed images that its replica runs, or is about to.
-pub(super) fn with_images<'a>(spec: &'a ServiceSpec, replica: &Replica) -> Cow<'a, ServiceSpec> {
-    let mut spec = Cow::Borrowed(spec);
-    for own in replica.metadata().changes.available_images() {
-        spec.to_mut().set_image(&own.container, &own.image, Some(own.digest));
-    }
-    spec
 }
 
 fn copy_size(from: &Value, to: &mut Value) {
@@ -227,7 +217,7 @@ pub(super) fn without_changes(state: &State, pod: &Value) -> Value {
 /// Adds to the status of a pod the resources of its containers, and the conditions of a resize that has not completed.
 pub(super) fn show_sizes(status: &mut Value, spec: &ServiceSpec, replica: &Replica, node: &Node) {
     let changes = &replica.metadata().changes;
-    let granted = changes.resized(spec);
+    let granted = replica.effective_spec(spec);
     let mut obstacle = None;
     for list in ["containerStatuses", "initContainerStatuses"] {
         for shown in status.items_mut(list) {

@@ -10,7 +10,7 @@ use gantry_model::{Bytes64, Timestamp};
 use gantry_state::State;
 use serde_json::{Value, json};
 
-use super::{add_ordinal, prototype_of, replica_named, spec_of};
+use super::{add_ordinal, prototype_of, replica_named, spec_without_changes};
 use crate::pod::COMPUTED_CONDITIONS;
 use crate::{ObjectKey, Write, document, status_of, uid};
 
@@ -131,7 +131,9 @@ impl Update<'_> {
             has_controller = self.read_metadata(&state, replica, &mut requested)?;
         }
         if self.is_status {
-            let is_unbound = spec_of(&state, replica).is_some_and(|spec| replica.awaits_scheduler(spec));
+            let is_unbound = state
+                .effective_spec(replica)
+                .is_some_and(|spec| replica.awaits_scheduler(&spec));
             requested.conditions = self.read_conditions(write, is_unbound);
             let changed = STATUS_TEXTS
                 .into_iter()
@@ -149,7 +151,7 @@ impl Update<'_> {
     /// Sets how a pod that is not stored differs from its template. Returns whether it has a controller of its own.
     fn read_metadata(&self, state: &State, replica: &Replica, own: &mut ReplicaMetadata) -> Result<bool, Status> {
         let name = self.new.text("metadata.name");
-        let source = state.service(replica.service).zip(spec_of(state, replica));
+        let source = state.service(replica.service).zip(spec_without_changes(state, replica));
         let (service, spec) = source.ok_or_else(|| Status::not_found(self.resource, name))?;
         let mut template = prototype_of(service, spec);
         add_ordinal(&mut template, state, replica, name);

@@ -205,6 +205,7 @@ fn render(call: &Call, state: &State, services: &[&Service]) -> api::Workloads {
             let host = node.filter(|_| spec.is_some_and(|spec| spec.host_network));
             let address = host.map(|node| (node.id.to_string(), host_of(&node.address).to_string()));
             message.node_addresses.extend(address);
+            add_images(&mut message, state, replica.metadata().changes.replaced_digests());
         }
         for revision in numbers
             .into_iter()
@@ -214,9 +215,7 @@ fn render(call: &Call, state: &State, services: &[&Service]) -> api::Workloads {
                 .spec
                 .containers()
                 .filter_map(|container| container.image_digest.as_ref());
-            message
-                .images
-                .extend(digests.filter_map(|digest| Some((digest.clone(), image(state, digest)?))));
+            add_images(&mut message, state, digests);
             let shown = RevisionRecord {
                 spec: visible(&revision.spec),
                 ..revision.clone()
@@ -243,6 +242,17 @@ fn without_secrets(spec: &ServiceSpec, current: &ServiceSpec, keeps_labels: bool
         visible.template.labels.clone_from(&spec.template.labels);
     }
     visible
+}
+
+/// Describes those of the images that the message still lacks.
+fn add_images<'a>(message: &mut api::Workloads, state: &State, digests: impl Iterator<Item = &'a String>) {
+    for digest in digests {
+        if !message.images.contains_key(digest)
+            && let Some(image) = image(state, digest)
+        {
+            message.images.insert(digest.clone(), image);
+        }
+    }
 }
 
 /// Describes an image, or the first image of an index that the cluster has.

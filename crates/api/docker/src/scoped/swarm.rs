@@ -393,7 +393,7 @@ fn render_task(workloads: &Workloads, replica: &Replica) -> Option<Value> {
         "CreatedAt": rfc3339(replica.created_at),
         "UpdatedAt": changed_at,
         "Labels": {},
-        "Spec": task_spec(service, spec),
+        "Spec": task_spec(service, &spec),
         "ServiceID": service.id.to_string(),
         "Slot": if let Slot::Index(number) = replica.slot { number } else { 0 },
         "NodeID": replica.node.map(|node| node.to_string()),

@@ -57,7 +57,7 @@ pub(super) fn members(
         let placed = Placed {
             replica,
             service,
-            spec,
+            spec: &spec,
             node: message.node_names.get(&node.to_string()).map_or("", String::as_str),
             host_address: host_address.and_then(|address| address.parse().ok()),
             is_local: viewer.is_some_and(|viewer| viewer.node == replica.node),
@@ -253,9 +253,27 @@ fn state(replica: &Replica, observed: &ObservedContainer) -> ContainerState {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{message, replica, workloads};
+    use gantry_model::object::ChangedImage;
+
+    use super::super::sample::{message, name, replica, workloads};
     use super::*;
     use crate::budget::Budget;
+
+    #[test]
+    fn a_container_has_the_changed_image_of_its_replica() {
+        let mut changed = replica(1);
+        let image = ChangedImage {
+            container: name("main"),
+            image: "web:2".to_string(),
+            digest: Some("sha256:3".to_string()),
+            pull: Default::default(),
+        };
+        changed.extra.metadata.changes.images.push(image);
+        let workloads = workloads(&[changed]);
+        let container = &workloads.members[&ReplicaId(1)].container;
+        assert_eq!(container.spec.container.image, "web:2");
+        assert_eq!(container.image_digest, "sha256:3");
+    }
 
     #[test]
     fn a_replica_in_the_host_network_has_the_address_of_its_node() {

@@ -5,6 +5,7 @@ mod events;
 #[cfg(test)]
 pub(crate) mod sample;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -34,6 +35,8 @@ pub(crate) struct Workloads {
     specs: BTreeMap<(ServiceId, u32), Arc<ServiceSpec>>,
     /// The size of what one replica of a revision is rendered as.
     sizes: BTreeMap<(ServiceId, u32), usize>,
+    /// What the images that replace those of its revision add to the size of a replica.
+    changed_sizes: BTreeMap<ReplicaId, usize>,
     reservation: Option<Reservation>,
     /// The long-running containers of the replicas that have a node, by their id.
     pub(crate) members: BTreeMap<ReplicaId, Member>,
@@ -88,7 +91,12 @@ impl Workloads {
                 .insert((revision.service, revision.number), revision.spec);
         }
         for replica in std::mem::take(&mut message.replicas) {
-            workloads.replicas.push(Replica::from_proto(replica)?);
+            let replica = Replica::from_proto(replica)?;
+            let digests = replica.metadata().changes.replaced_digests();
+            for image in digests.filter_map(|digest| message.images.get(digest)) {
+                *workloads.changed_sizes.entry(replica.id).or_default() += image.encoded_len();
+            }
+            workloads.replicas.push(replica);
         }
         let placed = workloads.replicas.iter().filter(|replica| replica.node.is_some());
         reservation.merge(budget.reserve(workloads.size_of(placed))?);
@@ -105,14 +113,20 @@ impl Workloads {
     /// Returns about how many bytes these replicas take as containers or tasks.
     pub(crate) fn size_of<'a>(&self, replicas: impl Iterator<Item = &'a Replica>) -> usize {
         replicas
-            .filter_map(|replica| self.sizes.get(&(replica.service, replica.revision)))
+            .flat_map(|replica| {
+                [
+                    self.sizes.get(&(replica.service, replica.revision)),
+                    self.changed_sizes.get(&replica.id),
+                ]
+            })
+            .flatten()
             .sum()
     }
 
-    /// Returns the service of a replica, and the spec of its revision.
-    pub(crate) fn parents(&self, replica: &Replica) -> Option<(&Service, &ServiceSpec)> {
+    /// Returns the service of a replica, and its effective spec.
+    pub(crate) fn parents(&self, replica: &Replica) -> Option<(&Service, Cow<'_, ServiceSpec>)> {
         let spec = self.specs.get(&(replica.service, replica.revision))?;
-        Some((self.services.get(&replica.service)?, spec.as_ref()))
+        Some((self.services.get(&replica.service)?, replica.effective_spec(spec)))
     }
 
     /// Returns the container with a name or a prefix of its id. An alias in `namespace`, such as a `container_name`, is a name too.

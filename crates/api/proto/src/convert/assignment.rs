@@ -61,10 +61,6 @@ message! { assignment::ListDelta<Ipv4Addr> => internal::AddressDelta }
 
 message! { assignment::PodAssignment => internal::PodAssignment }
 
-message! { object::PulledImage => internal::PulledImage }
-
-message! { gantry_model::spec::Resize => internal::Resize }
-
 message! { object::DataRecord => internal::DataRecord {
     id, kind, namespace, name => long_name, version, data, binary_keys, labels, created_at as created_at_ms,
 } }

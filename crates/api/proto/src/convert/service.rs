@@ -68,10 +68,17 @@ message! { object::RevisionRecord => api::RevisionRecord }
 message! { object::Replica => api::Replica }
 
 message! { object::ReplicaExtra => api::ReplicaExtra }
-message! { object::ReplicaMetadata => api::ReplicaMetadata { labels, conditions } except {
+message! { object::ReplicaMetadata => api::ReplicaMetadata { labels, conditions, changes } except {
     annotations: Default::default(), owners: Vec::new(), finalizers: Vec::new(), stop_timeout: None,
-    removed_gates: Vec::new(), origin: None, changes: Default::default(), document: Default::default(), version: 0,
+    removed_gates: Vec::new(), origin: None, document: Default::default(), version: 0,
 } }
+message! { object::TemplateChanges => api::TemplateChanges { granted, images, pulled } except {
+    ephemeral_containers: Vec::new(), ephemeral_volumes: Vec::new(), deadline: None, placement: None, node: None,
+    requested: Vec::new(), lacks_room: false, resized_at: None, source: Default::default(),
+} }
+message! { object::ChangedImage => api::ChangedImage { container, image, digest } except { pull: Default::default() } }
+message! { object::PulledImage => api::PulledImage }
+message! { gantry_model::spec::Resize => api::Resize }
 message! { object::MapDiff => api::MapDiff }
 message! { object::ReplicaCondition => api::ReplicaCondition }
 

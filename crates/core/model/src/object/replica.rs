@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ReplicaMetadata, StopReason};
+use super::{ReplicaMetadata, RevisionRecord, StopReason};
 use crate::boxed_or_default::static_default;
 use crate::explain::Explanation;
 use crate::phase::{Desired, Observed, Phase};
@@ -127,6 +127,15 @@ impl Replica {
     #[must_use]
     pub fn effective_spec<'a>(&self, of_revision: &'a ServiceSpec) -> Cow<'a, ServiceSpec> {
         self.metadata().changes.effective(of_revision)
+    }
+
+    /// Like [`Self::effective_spec`], for a client that has listed the revisions; `None` if its own is not among them.
+    #[must_use]
+    pub fn effective_spec_in<'a>(&self, revisions: &'a [RevisionRecord]) -> Option<Cow<'a, ServiceSpec>> {
+        let own = revisions
+            .iter()
+            .find(|record| record.service == self.service && record.number == self.revision)?;
+        Some(self.effective_spec(&own.spec))
     }
 
     /// Returns how long its stop signal waits for requests, given the template of its revision.

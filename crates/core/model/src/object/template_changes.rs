@@ -179,6 +179,12 @@ impl TemplateChanges {
         available.collect()
     }
 
+    /// Iterates over the digests that replace those of the template.
+    pub fn replaced_digests(&self) -> impl Iterator<Item = &String> {
+        let changed = self.images.iter().filter_map(|changed| changed.digest.as_ref());
+        changed.chain(self.pulled.iter().map(|pulled| &pulled.digest))
+    }
+
     /// Iterates over the images that the template lacks, each with its digest and its pulls.
     pub fn own_images(&self) -> impl Iterator<Item = (&str, Option<&str>, &PullStatus)> {
         let added = self.ephemeral_containers.iter().map(|ephemeral| {

@@ -126,20 +126,16 @@ pub async fn ps(global: &Global, options: &ProjectOptions, args: &PsArgs) -> Out
     };
     let mut slots = BTreeSet::new();
     let mut shown = BTreeSet::<&str>::new();
-    for replica in &replicas {
+    let specs = Vec::from_iter(replicas.iter().map(|replica| replica.effective_spec_in(&revisions)));
+    for (replica, spec) in replicas.iter().zip(&specs) {
         let is_newest = slots.insert((replica.service, replica.slot));
         let Some(service) = services.iter().find(|service| service.id == replica.service) else {
             continue;
         };
-        let is_revision =
-            |revision: &&RevisionRecord| revision.service == service.id && revision.number == replica.revision;
         let mut row = Row {
             guest: None,
             images: &images,
-            spec: revisions
-                .iter()
-                .find(is_revision)
-                .map_or(&service.spec, |revision| &revision.spec),
+            spec: spec.as_deref().unwrap_or(&service.spec),
             node: nodes.iter().find(|node| Some(node.id) == replica.node),
             status: statuses.iter().flatten().find(|status| status.service == service.id),
             nodes: &nodes,
@@ -191,11 +187,8 @@ async fn image_configs(client: &Client, replicas: &[Replica], revisions: &[Revis
         .iter()
         .filter(|replica| replica.observed.phase == Phase::Running)
     {
-        let is_own = |record: &&RevisionRecord| record.service == replica.service && record.number == replica.revision;
-        let containers = revisions
-            .iter()
-            .filter(is_own)
-            .flat_map(|record| &record.spec.template.containers);
+        let spec = replica.effective_spec_in(revisions);
+        let containers = spec.iter().flat_map(|spec| &spec.template.containers);
         let inheriting =
             containers.filter(|container| container.spec.entrypoint.is_none() && container.spec.command.is_none());
         holders.extend(inheriting.filter_map(|container| container.spec.image_digest.clone().zip(replica.node)));

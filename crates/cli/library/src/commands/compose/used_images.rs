@@ -49,10 +49,10 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &ImagesArgs) -
     let mut ids = BTreeSet::new();
     for member in &members {
         let replica = &member.replica;
-        let is_own = |record: &&RevisionRecord| record.service == replica.service && record.number == replica.revision;
-        let Some(template) = revisions.iter().find(is_own).map(|record| &record.spec.template) else {
+        let Some(spec) = replica.effective_spec_in(&revisions) else {
             continue;
         };
+        let template = &spec.template;
         let container = &template.get(&member.container).unwrap_or(template.first()).spec;
         let reference = container.image.parse::<ImageReference>().ok();
         let repository = reference

@@ -9,7 +9,7 @@ use gantry_env::{Env, System};
 use gantry_model::object::{NodeStatus, Replica, Service, Slot};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{PortMode, PortSpec};
-use gantry_model::{ApiError, ServiceId, Timestamp};
+use gantry_model::{ApiError, ReplicaId, ServiceId, Timestamp};
 use serde_json::{Value, json};
 
 use crate::args::Global;
@@ -139,13 +139,7 @@ pub async fn replicas(global: &Global, client: &Client, args: &PsArgs) -> Outcom
         let fields = [
             ("ID", replica.id.to_string()),
             ("Name", name.clone()),
-            (
-                "Image",
-                images
-                    .get(&(replica.service, replica.revision))
-                    .cloned()
-                    .unwrap_or_default(),
-            ),
+            ("Image", images.get(&replica.id).cloned().unwrap_or_default()),
             ("Node", node),
             ("DesiredState", desired.to_string()),
             ("CurrentState", state),
@@ -157,30 +151,30 @@ pub async fn replicas(global: &Global, client: &Client, args: &PsArgs) -> Outcom
     show(global, &table, args.quiet)
 }
 
-/// Returns the image of each revision that the replicas use.
+/// Returns the image of each replica.
 async fn images(
     client: &Client,
     services: &[Service],
     replicas: &[Replica],
-) -> Result<BTreeMap<(ServiceId, u32), String>, ApiError> {
-    let current = |service: &Service| {
-        (
-            (service.id, service.revision),
-            service.spec.template.first().spec.image.clone(),
-        )
-    };
-    let mut images: BTreeMap<_, _> = services.iter().map(current).collect();
+) -> Result<BTreeMap<ReplicaId, String>, ApiError> {
+    let mut specs: BTreeMap<_, _> = services
+        .iter()
+        .map(|service| ((service.id, service.revision), service.spec.clone()))
+        .collect();
     let older = replicas
         .iter()
-        .filter(|replica| !images.contains_key(&(replica.service, replica.revision)));
+        .filter(|replica| !specs.contains_key(&(replica.service, replica.revision)));
     let older: BTreeSet<ServiceId> = older.map(|replica| replica.service).collect();
     for service in services.iter().filter(|service| older.contains(&service.id)) {
         for revision in client.revisions(service).await? {
-            let image = revision.spec.template.first().spec.image.clone();
-            images.insert((service.id, revision.number), image);
+            specs.insert((service.id, revision.number), revision.spec);
         }
     }
-    Ok(images)
+    let images = replicas.iter().filter_map(|replica| {
+        let spec = replica.effective_spec(specs.get(&(replica.service, replica.revision))?);
+        Some((replica.id, spec.template.first().spec.image.clone()))
+    });
+    Ok(images.collect())
 }
 
 /// Returns the state with its age, as in `Running 3 minutes ago`, and the reason why the replica does not run.

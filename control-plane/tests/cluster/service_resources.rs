@@ -1,5 +1,6 @@
 //! Services, replicas, revisions and nodes in `Resources`, and the events that follow a failover.
 
+use gantry_model::resource::Quota;
 use gantry_proto::Convert;
 use gantry_proto::api::resource::Spec;
 use gantry_proto::api::{self, EventType, FieldSelector, Kind, Resource};
@@ -127,6 +128,47 @@ async fn a_replica_is_labeled_unless_the_caller_has_missed_another_write() {
     let mut elsewhere = stored;
     elsewhere.metadata.get_or_insert_default().namespace = "other".to_string();
     assert_eq!(code(admin.update(elsewhere).await), Code::NotFound);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_quota_of_a_namespace_is_a_resource_quota_that_lasts_until_its_settings_are_deleted() {
+    let (cluster, _agents) = with_agents(1, 1).await;
+    let admin = cluster.admin();
+    let tenant = cluster.add_user("alice", "admin", "shop").await;
+    let without_quota = resource("", "shop", Spec::Namespace(api::Namespace::default()));
+    let quota = Quota {
+        replicas: Some(1),
+        ..Quota::default()
+    };
+    let mut limited = without_quota.clone();
+    limited.set_quotas(quota, Vec::new());
+    let mut created = admin.create(limited).await.expect("created");
+    assert_eq!(created.quota(), Some(quota));
+
+    created.set_quotas(Quota::default(), Vec::new());
+    assert_eq!(code(tenant.update(created).await), Code::PermissionDenied);
+    assert_eq!(
+        code(tenant.delete(Kind::Namespace, "", "shop").await),
+        Code::PermissionDenied
+    );
+    let stored = api::DeleteRequest {
+        generic_type: Some(api::GenericType {
+            group: String::new(),
+            kind: "resourcequotas".to_string(),
+        }),
+        ..deletion(Kind::Generic, "shop", "gantry")
+    };
+    assert_eq!(code(admin.resources().delete(stored).await), Code::InvalidArgument);
+
+    admin.update(without_quota).await.expect("updated");
+    let read = tenant.get(Kind::Namespace, "", "shop").await.expect("it exists");
+    assert_eq!(read.quota(), Some(quota));
+    assert_eq!(
+        code(admin.create(service("shop", "web", 2)).await),
+        Code::ResourceExhausted
+    );
+    admin.delete(Kind::Namespace, "", "shop").await.expect("deleted");
+    admin.create(service("shop", "web", 2)).await.expect("it has no quota");
 }
 
 #[tokio::test(flavor = "multi_thread")]

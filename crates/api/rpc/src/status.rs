@@ -465,7 +465,7 @@ mod tests {
     #[test]
     fn the_cause_and_the_reference_round_trip() {
         let error = ApiError::about(ErrorCode::Exhausted, ObjectRef::service("shop", "web"), "any text")
-            .caused_by(Cause::ReplicaQuota { requested: 3, limit: 2 });
+            .caused_by(Cause::DockerfileLine(3));
         assert_eq!(to_error(&from_error(&error), "server x"), error);
         assert!(is_overloaded(&to_error(&from_error(&overloaded("alice")), "server x")));
     }

@@ -5,12 +5,12 @@
 
 use gantry_model::build::BuildLimits;
 use gantry_model::object::Node;
-use gantry_model::resource::Quota;
+use gantry_model::resource::Measure;
 use gantry_model::{ApiError, ByteSize, MilliCpu, Name};
+use gantry_reconcile::quota_room;
 use gantry_scheduler::is_given;
 use gantry_state::State;
 
-use crate::admission::policy::quota_usage;
 use crate::dispatch::build_egress;
 use crate::image_access::best_builder;
 
@@ -61,11 +61,9 @@ pub fn admit(state: &State, namespace: &Name, node: &Node) -> Result<BuildLimits
         let reason = format!("is isolated, and has not been given node {}", node.name);
         return Err(ApiError::denied(object, reason).hint("omit --node, or name one of the namespace's nodes"));
     }
-    let Quota { cpu, memory, .. } = settings.quota;
-    let used = quota_usage(state, namespace);
     limits.isolation.clone_from(&settings.isolation);
-    limits.cpu = cpu.map(|quota| MilliCpu(quota.0.saturating_sub(used.cpu.map_or(0, |used| used.0))));
-    limits.memory = memory.map(|quota| ByteSize(quota.0.saturating_sub(used.memory.map_or(0, |used| used.0))));
+    limits.cpu = quota_room(state, namespace, &Measure::cpu_limits()).map(MilliCpu);
+    limits.memory = quota_room(state, namespace, &Measure::memory_limits()).map(ByteSize);
     let exhausted = if limits.memory.is_some_and(|left| left < MEMORY_MIN) {
         "memory"
     } else if limits.cpu.is_some_and(|left| left < CPU_MIN) {

@@ -15,7 +15,7 @@ use gantry_state::{Key, Object, Op, Precondition, State};
 
 use crate::builder::PlanBuilder;
 use crate::calendar::{latest_run, next_run, stamp};
-use crate::resource_quotas::resource_quotas;
+use crate::resource_quotas::replica_quotas;
 
 /// Length of the timestamp suffix of a run's name, including the dash.
 const STAMP_LENGTH: usize = 13;
@@ -103,13 +103,8 @@ fn handle_due_run(builder: &mut PlanBuilder<'_>, cron: &CronSpec, due: Timestamp
 
 /// Returns an earlier run that the next one must not overlap, because scheduled runs are not checked against the quota.
 fn quota_blocker(state: &State, service: &Service, cron: &CronSpec) -> Option<Name> {
-    let quota = state
-        .namespace(&service.namespace)
-        .map(|namespace| namespace.quota)
-        .unwrap_or_default();
-    let has_limit = quota.replicas.is_some() || quota.cpu.is_some() || quota.memory.is_some();
-    let is_unchecked = !service.spec.behavior.limits_bind_replicas;
-    if !(has_limit || (is_unchecked && resource_quotas(state, &service.namespace).next().is_some())) {
+    let mut quotas = replica_quotas(state, &service.namespace);
+    if service.spec.behavior.limits_bind_replicas || quotas.all(|(_, quota)| quota.hard.is_empty()) {
         return None;
     }
     let blocks = |run: &&Service| {

@@ -7,7 +7,7 @@
 //!
 //! 1. Types: `plan`, `blocker`, `by_slot`.
 //! 2. Queries of the stored state: `volumes`, `global`, `desired`, `strategy`, `budget`, `retry`, `predecessor`, `pod_claims`,
-//!    `first_consumers`, `depends`, `released`, `revisions`, `peak_usage`, `resource_quotas`.
+//!    `first_consumers`, `depends`, `released`, `revisions`, `peak_usage`, `quota_usage`, `resource_quotas`.
 //! 3. `builder`, which accumulates a plan and calls no policy.
 //! 4. Policies, which add to the plan. For one slot: `placement_status`, `eviction`, `fence`, `relocate`, `overlap`, `progress`,
 //!    `stage`, `slot`. For a service: `adoption`, `renumber`, `failures`, `rollout`, `window`, `job`, `cron`, `reap`, `drain`, `replicated`, `suspend`, `delete`.
@@ -70,6 +70,7 @@ mod plan;
 mod pod_claims;
 mod predecessor;
 mod progress;
+mod quota_usage;
 mod reap;
 mod released;
 mod relocate;
@@ -126,11 +127,12 @@ pub use invariant::{InvariantViolation, check_invariants};
 pub use job_results::{JobResults, has_failed};
 pub use names::replica_name;
 pub use node_removal::remove_node;
-pub use peak_usage::{live_specs, peak_total, replicas_max, sum_over_services};
+pub use peak_usage::{live_specs, replicas_max};
 pub use plan::{Acks, HISTORY_PER_SLOT, NoAcks, ServicePlan, View, WatchStatus};
+pub use quota_usage::quota_usage;
 pub use resource_quotas::{
-    Refusal, check_account, check_specified, is_limit, limit_ranges, lock_quota, quota_usage, replica_quotas,
-    resource_quotas, sizes_in_effect,
+    Refusal, check_account, check_countable, check_stopping, is_limit, is_quota, limit_ranges, lock_quota, quota_room,
+    resource_quotas, starts_replicas,
 };
 pub use retry::{Retry, completed, retry};
 pub use revisions::runnable_revisions;

@@ -10,8 +10,10 @@ use gantry_state::State;
 use crate::revisions::runnable_revisions;
 
 /// Returns the sum of an amount over services. A cron job counts as one run, or as its unfinished runs if they amount to more.
-#[must_use]
-pub fn sum_over_services<'a>(services: impl Iterator<Item = &'a Service>, amount: impl Fn(&Service) -> u64) -> u64 {
+pub(crate) fn sum_over_services<'a>(
+    services: impl Iterator<Item = &'a Service>,
+    amount: impl Fn(&Service) -> u64,
+) -> u64 {
     let mut amounts: BTreeMap<ServiceId, (u64, u64)> = BTreeMap::new();
     for service in services {
         let (own, runs) = amounts.entry(service.owner.unwrap_or(service.id)).or_default();
@@ -45,8 +47,7 @@ fn is_finished_run(service: &Service) -> bool {
 
 /// Returns the largest total of `per_replica` that the service can reach without another write. A rollout can stay on an earlier
 /// revision indefinitely, and an automatic rollback restores one at the current replica count.
-#[must_use]
-pub fn peak_total(state: &State, service: &Service, per_replica: impl Fn(&ServiceSpec) -> u64) -> u64 {
+pub(crate) fn peak_total(state: &State, service: &Service, per_replica: impl Fn(&ServiceSpec) -> u64) -> u64 {
     if service.deleting || is_finished_run(service) {
         return 0;
     }

@@ -2,18 +2,18 @@
 //!
 //! **Invariant:** a transaction that raises a total also rewrites the quota, on the condition that it is unchanged. Two of them
 //! therefore conflict, whether they come from the controller or from admission.
-//! Out of scope: the quota in a namespace's own settings, which admission checks (`leader`).
+//! Out of scope: how the totals are computed (`quota_usage`).
 
 use std::fmt;
 
 use gantry_model::Name;
-use gantry_model::object::{Replica, Service};
-use gantry_model::phase::{Desired, Phase};
+use gantry_model::object::Service;
 use gantry_model::resource::{GenericType, Kind, Measure, ReplicaQuota, Resource, ResourceKey, ResourceRange, Spec};
 use gantry_model::spec::ServiceSpec;
 use gantry_state::{Key, Op, Precondition, State};
 
-use crate::peak_usage::{peak_total, sum_over_services};
+use crate::peak_usage::{peak_total, replicas_max};
+use crate::quota_usage::{Accounting, quota_usage, stopping_usage};
 
 const QUOTAS: &str = "resourcequotas";
 const RANGES: &str = "limitranges";
@@ -119,6 +119,13 @@ impl Refusal {
         ))
     }
 
+    fn unspecified(quota: &str, measure: &Measure, missing: &[&str]) -> Self {
+        Self::Spec(format!(
+            "failed quota: {quota}: must specify {measure} for: {}",
+            missing.join(",")
+        ))
+    }
+
     /// Returns what to do about it.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
@@ -183,91 +190,101 @@ pub(crate) fn check_required(state: &State, namespace: &Name, spec: &ServiceSpec
 }
 
 /// Checks that a spec has every request and limit that the quota `name` needs to count it.
-///
-/// # Errors
-/// Names the first that is missing.
-pub fn check_specified(name: &str, quota: &ReplicaQuota, spec: &ServiceSpec) -> Result<(), Refusal> {
-    for (measure, _) in quota.hard.iter().filter(|_| quota.applies_to(spec)) {
-        let missing = measure.unspecified(spec).join(",");
+fn check_specified(name: &str, quota: &ReplicaQuota, spec: &ServiceSpec) -> Result<(), Refusal> {
+    for (measure, _) in &quota.hard {
+        let missing = unspecified(quota, measure, spec);
         if !missing.is_empty() {
-            return Err(Refusal::Spec(format!(
-                "failed quota: {name}: must specify {measure} for: {missing}"
-            )));
+            return Err(Refusal::unspecified(name, measure, &missing));
         }
     }
     Ok(())
 }
 
-/// Returns a total of a quota. A service that was admitted as a whole counts with the most that it can use.
-#[must_use]
-pub fn quota_usage(state: &State, namespace: &Name, quota: &ReplicaQuota, measure: &Measure) -> u64 {
-    let amount = |spec: &ServiceSpec| match quota.applies_to(spec) {
-        true => measure.of(spec),
-        false => 0,
-    };
-    sum_over_services(state.services_in(namespace), |service| {
-        let counted = state.replicas_of(service.id).filter(|replica| {
-            is_counted(state, replica) || (*measure == Measure::CountWithEnded && has_ended(service, replica))
-        });
-        let charges = counted.filter_map(|replica| {
-            let revision = state.revision_without_changes(replica)?;
-            let charge = replica.metadata().changes.charge(&revision.spec, amount);
-            Some(charge.max(sizes_in_effect(replica, &revision.spec).map_or(0, |spec| amount(&spec))))
-        });
-        let actual = charges.fold(0, u64::saturating_add);
-        match service.spec.behavior.limits_bind_replicas || has_failed_for_good(state, service) {
-            true => actual,
-            false => actual.max(peak_total(state, service, amount)),
-        }
-    })
+/// Returns the names of the containers and volumes of a spec that a total of a quota cannot count.
+fn unspecified<'a>(quota: &ReplicaQuota, measure: &Measure, spec: &'a ServiceSpec) -> Vec<&'a str> {
+    if quota.applies_to(spec) {
+        measure.unspecified(spec)
+    } else {
+        Vec::new()
+    }
 }
 
-/// Returns the spec of a resized replica with the sizes that its node reports. A limit is not lowered below the usage, so these can
-/// exceed the granted ones for any time.
-#[must_use]
-pub fn sizes_in_effect(replica: &Replica, spec: &ServiceSpec) -> Option<ServiceSpec> {
-    if replica.metadata().changes.granted.is_empty() || replica.node.is_none() {
-        return None;
-    }
-    let mut spec = spec.clone();
-    for container in spec.template.all_mut() {
-        let observed = replica
-            .observed
-            .containers
-            .iter()
-            .find(|observed| observed.name == container.name);
-        if let Some(reported) = observed.and_then(|observed| observed.resources.as_deref()) {
-            container.resources = container.resources.resized(reported);
+/// Checks that the write of a service adds no containers that a quota cannot count. Those that predate the quota may be updated.
+///
+/// # Errors
+/// Names the request or limit that is missing.
+pub fn check_countable(before: &State, after: &State, written: &Service) -> Result<(), Refusal> {
+    for (stored, quota) in replica_quotas(before, &written.namespace) {
+        for (measure, _) in &quota.hard {
+            let known = before.service(written.id);
+            let allowed = known.map_or(0, |known| uncountable(before, known, &quota, measure));
+            if uncountable(after, written, &quota, measure) <= allowed {
+                continue;
+            }
+            let name = stored.metadata.name.as_str();
+            return Err(match unspecified(&quota, measure, &written.spec).as_slice() {
+                [] => Refusal::NoRoom(format!(
+                    "failed quota: {name}: cannot scale up while a revision without {measure} is in use"
+                )),
+                missing => Refusal::unspecified(name, measure, missing),
+            });
         }
     }
-    Some(spec)
+    Ok(())
 }
 
-/// A replica counts until it has ended. One that was given up with its node does not hold up its successor.
-fn is_counted(state: &State, replica: &Replica) -> bool {
-    replica.is_active() || (replica.holds_resources() && replica.node.is_some_and(|node| state.is_ready(node)))
+/// Returns how many containers and volumes that a total cannot count the service can get without a further check.
+fn uncountable(state: &State, service: &Service, quota: &ReplicaQuota, measure: &Measure) -> u64 {
+    match Accounting::of(state, service) {
+        Accounting::PerReplica => 0,
+        Accounting::SinglePod | Accounting::Whole => {
+            peak_total(state, service, |spec| unspecified(quota, measure, spec).len() as u64)
+        }
+    }
 }
 
-/// Whether a replica is kept as the result of a job or of a single pod. The failed replica of another service is only history, and must
-/// not hold up its successor.
-fn has_ended(service: &Service, replica: &Replica) -> bool {
-    (service.spec.mode.is_job() || service.metadata.single_replica.is_some())
-        && !service.deleting
-        && service.is_current(replica.revision)
-        && replica.desired == Desired::Run
-        && matches!(replica.observed.phase, Phase::Completed | Phase::Failed)
+/// Returns whether the write of a service that is admitted as a whole adds replicas or a revision; see [`check_stopping`].
+#[must_use]
+pub fn starts_replicas(before: &State, after: &State, written: &Service) -> bool {
+    let same_revision = before
+        .service(written.id)
+        .filter(|known| known.revision == written.revision);
+    Accounting::of(after, written) == Accounting::Whole
+        && replicas_max(after, written) > same_revision.map_or(0, |known| replicas_max(before, known))
 }
 
-/// Whether the service stands for a single replica that has ended by itself, and gets no successor.
-fn has_failed_for_good(state: &State, service: &Service) -> bool {
-    let has_failed = |replica: &Replica| {
-        replica.revision == service.revision
-            && replica.desired == Desired::Run
-            && replica.observed.phase == Phase::Failed
-    };
-    service.metadata.single_replica.is_some()
-        && !service.spec.mode.is_job()
-        && state.replicas_of(service.id).any(has_failed)
+/// Checks that the stopping replicas of the services that are admitted as a whole do not alone exceed a quota. They are not part of its
+/// totals, so that a full namespace can replace its services, but a long grace period keeps them running.
+///
+/// # Errors
+/// Names the total.
+pub fn check_stopping(state: &State, namespace: &Name) -> Result<(), Refusal> {
+    for (stored, quota) in replica_quotas(state, namespace) {
+        for (measure, hard) in &quota.hard {
+            let stopping = stopping_usage(state, namespace, &quota, measure);
+            if stopping > *hard {
+                return Err(Refusal::NoRoom(format!(
+                    "exceeded quota: {}, used by stopping replicas: {measure}={}, limited: {measure}={}",
+                    stored.metadata.name,
+                    measure.format(stopping),
+                    measure.format(*hard)
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns what the replicas of a namespace leave of a total; `None` if no quota limits it for all of them.
+#[must_use]
+pub fn quota_room(state: &State, namespace: &Name, measure: &Measure) -> Option<u64> {
+    let unscoped = replica_quotas(state, namespace).filter(|(_, quota)| quota.scopes.is_empty());
+    let limits = unscoped.flat_map(|(_, quota)| quota.hard);
+    let hard = limits
+        .filter(|(limited, _)| limited == measure)
+        .map(|(_, hard)| hard)
+        .min()?;
+    Some(hard.saturating_sub(quota_usage(state, namespace, &ReplicaQuota::default(), measure)))
 }
 
 /// Returns the precondition and the operation of a transaction that raises a total of a quota.
@@ -284,7 +301,7 @@ pub fn resource_quotas<'a>(state: &'a State, namespace: &Name) -> impl Iterator<
 }
 
 /// Like [`resource_quotas`], with the limits of each on replicas.
-pub fn replica_quotas<'a>(
+pub(crate) fn replica_quotas<'a>(
     state: &'a State,
     namespace: &Name,
 ) -> impl Iterator<Item = (&'a Resource, ReplicaQuota)> + use<'a> {
@@ -314,6 +331,13 @@ pub fn is_limit(key: &ResourceKey) -> bool {
     let generic = key.generic_type.as_ref();
     generic
         .is_some_and(|generic| generic.group.is_empty() && [QUOTAS, RANGES, ACCOUNTS].contains(&generic.kind.as_str()))
+}
+
+/// Returns whether a key is that of a ResourceQuota.
+#[must_use]
+pub fn is_quota(key: &ResourceKey) -> bool {
+    let generic = key.generic_type.as_ref();
+    generic.is_some_and(|generic| generic.group.is_empty() && generic.kind.as_str() == QUOTAS)
 }
 
 fn active<'a>(state: &'a State, namespace: &Name, plural: &str) -> impl Iterator<Item = &'a Resource> + use<'a> {

@@ -80,16 +80,9 @@ pub enum Cause {
     StartFailed(i32),
     /// The autoscaler owns the number of replicas.
     Autoscaled,
-    /// A quota allows fewer replicas.
-    ReplicaQuota {
-        /// The replicas of the namespace after the write.
-        requested: u64,
-        /// The quota.
-        limit: u64,
-    },
-    /// Another quota is exceeded.
+    /// A quota is exceeded.
     Quota,
-    /// A quota requires a limit.
+    /// A quota requires a limit or a reservation.
     LimitRequired,
     /// Replicas share a node-local volume.
     SharedVolume,

@@ -98,7 +98,7 @@ impl Declarations {
     pub fn diagnostic(&self, namespace: &str, error: &ApiError) -> Diagnostic {
         let key = match &error.details.cause {
             Some(Cause::Setting(setting)) => Some(setting.as_str()),
-            Some(Cause::Quota | Cause::ReplicaQuota { .. } | Cause::LimitRequired) => Some("deploy"),
+            Some(Cause::Quota | Cause::LimitRequired) => Some("deploy"),
             _ => None,
         };
         let at = self.find(namespace, &error.object).map(|declaration| {

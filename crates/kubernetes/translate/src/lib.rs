@@ -50,6 +50,6 @@ pub use collector::{aggregated, collect};
 pub use data::check_immutable;
 pub use handler::{Handler, Put};
 pub use object::{DeleteOptions, Entry, Object, ObjectKey, Propagation, Source};
-pub use policy::{reconfigure, record_usage};
+pub use policy::{native_quota, reconfigure, record_usage};
 pub use storage::inherit_backup_policy;
 pub use write::{Write, status_of};

@@ -90,16 +90,14 @@ const fn remedy(cause: &Cause) -> Option<&'static str> {
     Some(match cause {
         Cause::VersionTooOld
         | Cause::Overloaded
+        | Cause::Quota
         | Cause::LostIdentity
         | Cause::StreamBroken
         | Cause::Setting(_)
         | Cause::StartFailed(_)
         | Cause::DockerfileLine(_) => return None,
         Cause::Autoscaled => "change its HorizontalPodAutoscaler",
-        Cause::Quota | Cause::ReplicaQuota { .. } => {
-            "scale down or delete workloads, let rollouts complete, or ask an administrator to raise the quota"
-        }
-        Cause::LimitRequired => "set resources.limits for every container",
+        Cause::LimitRequired => "set it in the resources of every container",
         Cause::SharedVolume => "use separate claims, such as those from the volumeClaimTemplates of a StatefulSet",
         Cause::LocalData => "",
         Cause::Taken => "choose another one",
@@ -112,12 +110,7 @@ const fn remedy(cause: &Cause) -> Option<&'static str> {
 /// Renders an error about the object `name`, which the status already names.
 pub(crate) fn error(name: &str, error: &ApiError) -> String {
     let details = &error.details;
-    let reason = match details.cause {
-        Some(Cause::ReplicaQuota { requested, limit }) => {
-            format!("exceeded quota for pods: {requested} requested in total, limited to {limit}")
-        }
-        _ => error.reason.clone(),
-    };
+    let reason = error.reason.clone();
     let is_named = details
         .reference
         .as_ref()

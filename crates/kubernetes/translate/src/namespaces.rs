@@ -6,8 +6,6 @@ mod conditions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_auth::verb::UPDATE;
-use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_kube_objects::admission_policy::POLICY;
 use gantry_kube_objects::json::from_string_map;
 use gantry_kube_objects::webhook::{MUTATING, VALIDATING};
@@ -347,8 +345,7 @@ pub(crate) fn check_active(write: &mut Write<'_>, resource: &ResourceType, objec
 
 /// Relaxing a level, or keeping one that was temporary, amounts to root on every node, so it needs the native permission.
 fn authorize_relaxing(write: &Write<'_>, resource: &ResourceType, name: &str) -> Result<(), Status> {
-    let update = Attributes::new(UPDATE, Kind::Namespace.plural(), Scope::Cluster).named(name);
-    let allowed = Authorizer::new(write.state().rbac()).authorize(write.principal, &update);
+    let allowed = write.authorize_namespace_update(name);
     allowed.map_err(|error| status_of(resource, name, &error))
 }
 

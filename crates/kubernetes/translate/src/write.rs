@@ -6,6 +6,7 @@ use gantry_auth::{Attributes, Authorizer, Principal, Scope, resource, verb};
 use gantry_env::Env;
 use gantry_kube_objects::{FieldError, ResourceType, Status};
 use gantry_leader::admission::{self, Decision, policy};
+use gantry_model::resource::Kind;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_state::{Key, Op, Outcome, Precondition, State, Transaction};
 use serde_json::Value;
@@ -121,7 +122,7 @@ impl<'a> Write<'a> {
         self.add(Transaction::new(self.env.now(), ops))
     }
 
-    /// Checks `step` against Pod Security and quotas as the caller's own write, and keeps only its warnings.
+    /// Checks `step` against Pod Security as the caller's own write, and keeps only its warnings.
     ///
     /// # Errors
     /// Fails if the step fails, or with the result of `denied` if a policy forbids it.
@@ -158,6 +159,12 @@ impl<'a> Write<'a> {
             ..Attributes::new(verb, plural, Scope::of(namespace)).named(name)
         };
         Authorizer::new(self.state.rbac()).allows(self.principal, &request)
+    }
+
+    /// Checks that the caller may change what binds a namespace. No role within the namespace allows that.
+    pub(crate) fn authorize_namespace_update(&self, namespace: &str) -> Result<(), ApiError> {
+        let update = Attributes::new(verb::UPDATE, Kind::Namespace.plural(), Scope::Cluster).named(namespace);
+        Authorizer::new(self.state.rbac()).authorize(self.principal, &update)
     }
 
     /// Makes the write conflict with a concurrent change, creation or deletion of an object that it has read.

@@ -179,6 +179,11 @@ fn a_pod_is_resized_in_place_once_its_node_has_room() {
         .kubectl(&["create", "quota", "small", "--hard", "limits.cpu=300m"])
         .ok();
     assert!(resize("400m", "48Mi").fails_with(1).contains("exceeded quota"));
+    let settings = cluster
+        .gantry(&["namespace", "update", "default", "--max-replicas", "50"])
+        .ok();
+    assert!(settings.contains("limits.cpu=300m (ResourceQuota small)"), "{settings}");
+    assert!(cluster.kubectl(&["get", "quota", "gantry"]).ok().contains("/50"));
 }
 
 fn assert_debugs(cluster: &Kubernetes) {

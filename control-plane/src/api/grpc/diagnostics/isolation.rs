@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use gantry_leader::dispatch::runs_ingress;
 use gantry_model::Name;
-use gantry_model::resource::Isolation;
+use gantry_model::resource::{Isolation, Measure};
 use gantry_proto::api::IsolationDiagnosis;
+use gantry_reconcile::quota_room;
 use gantry_state::State;
 
 /// Describes the first `count` isolated namespaces.
@@ -17,13 +18,12 @@ pub(super) fn diagnose(state: &State, count: usize) -> Vec<IsolationDiagnosis> {
 }
 
 fn of(state: &State, namespace: &Name, isolation: &Isolation) -> IsolationDiagnosis {
-    let quota = state
-        .namespace(namespace)
-        .map(|settings| settings.quota)
-        .unwrap_or_default();
+    let measures = [Measure::cpu_limits(), Measure::memory_limits()];
     let mut diagnosis = IsolationDiagnosis {
         namespace: namespace.to_string(),
-        has_quota: quota.cpu.is_some() && quota.memory.is_some(),
+        has_quota: measures
+            .iter()
+            .all(|measure| quota_room(state, namespace, measure).is_some()),
         revoked_nodes: revoked_nodes(state, namespace, isolation),
         ..IsolationDiagnosis::default()
     };

@@ -3,6 +3,7 @@
 //! **Invariant:** a write is checked for privilege escalation on the view that it is decided on.
 
 mod list;
+mod namespaces;
 mod replicas;
 mod selection;
 mod services;
@@ -14,11 +15,11 @@ use std::sync::Arc;
 use gantry_auth::Authorizer;
 use gantry_env::Env;
 use gantry_kube_objects::{KubeKind, ResourceType};
-use gantry_kube_translate::{ObjectKey, document};
+use gantry_kube_translate::{ObjectKey, Write, document, native_quota};
 use gantry_leader::admission::resources::{self, Admitted};
 use gantry_leader::admission::{Decision, frontends};
 use gantry_model::ApiError;
-use gantry_model::resource::{Kind, Resource, ResourceKey};
+use gantry_model::resource::{Kind, Quota, Resource, ResourceKey};
 use gantry_proto::api;
 use gantry_proto::api::resources_server::Resources;
 use gantry_state::{Key, State};
@@ -53,6 +54,7 @@ impl ResourcesService {
         let missing = || ApiError::invalid("resource", "is required");
         let message = request.resource.ok_or_else(missing)?;
         let version = message.resource_version();
+        let quota = message.quota();
         let requested = Resource::try_from(message)?;
         let decide = |state: &State| -> Result<Admitted, ApiError> {
             let admitted = admit(state, self.context.env.as_ref(), &requested, version)?;
@@ -64,7 +66,7 @@ impl ResourcesService {
             }
             Ok(admitted)
         };
-        Ok(at_version(self.commit(request.dry_run, decide).await?))
+        Ok(at_version(self.commit(request.dry_run, quota, decide).await?))
     }
 
     async fn edit_data(&self, request: &api::UpdateDataRequest) -> Result<api::Resource, ApiError> {
@@ -74,7 +76,7 @@ impl ResourcesService {
             let edited = data::edit(resources::find(state, &key)?, request)?;
             resources::update(state, self.context.env.as_ref(), &edited, request.resource_version)
         };
-        Ok(at_version(self.commit(false, decide).await?))
+        Ok(at_version(self.commit(false, None, decide).await?))
     }
 
     async fn delete_resource(&self, request: api::DeleteRequest) -> Result<api::Resource, ApiError> {
@@ -95,20 +97,37 @@ impl ResourcesService {
                 false => resources::delete(state, env, &key, request.resource_version),
             }
         };
-        Ok(self.commit(request.dry_run, decide).await?.0)
+        Ok(self.commit(request.dry_run, None, decide).await?.0)
     }
 
-    /// Returns the resource with its previous version, and the revision of the write if there was one.
-    async fn commit<F>(&self, dry_run: bool, admit: F) -> Result<(api::Resource, Option<u64>), ApiError>
+    /// Returns the resource with its previous version, and the revision of the write if there was one. `quota` is a namespace's new one.
+    async fn commit<F>(
+        &self,
+        dry_run: bool,
+        quota: Option<Quota>,
+        admit: F,
+    ) -> Result<(api::Resource, Option<u64>), ApiError>
     where
         F: Fn(&State) -> Result<Admitted, ApiError> + Sync,
     {
+        let call = Call::required()?;
         let mut response = api::Resource::default();
         let decide = |state: &State| -> Result<Decision, ApiError> {
-            let admitted = admit(state)?;
+            let mut admitted = admit(state)?;
             reject_document(state, &admitted.resource.key())?;
             let version = state.modified(&Key::Resource(admitted.resource.key()));
-            let view = View::of(&self.context.raft, state.clone());
+            let mut view = View::of(&self.context.raft, state.clone());
+            if admitted.resource.kind() == Kind::Namespace {
+                let mut write = Write::new(state, self.context.env.as_ref(), &call.principal, &[]);
+                native_quota::write_settings(
+                    &mut write,
+                    &admitted.resource.metadata.name,
+                    admitted.transaction,
+                    quota,
+                )?;
+                view.state = write.state().clone();
+                admitted.transaction = write.finish().0;
+            }
             // The permission to write a secret does not include reading it.
             response = view.stored(&admitted.resource, version).redacted();
             Ok(Decision::from(admitted.transaction))

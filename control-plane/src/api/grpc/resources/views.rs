@@ -17,6 +17,7 @@ use gantry_rpc::status::{from_error, version_too_old};
 use gantry_state::{Key, Object, State, Stored, Table};
 use tonic::Status;
 
+use super::namespaces;
 use crate::context::confidential::{may_reveal, visible_service, visible_spec};
 use crate::context::current_call::Call;
 use crate::context::watch_engine::rewind;
@@ -199,6 +200,9 @@ impl View {
 
     /// Returns a stored resource with this version.
     pub fn stored(&self, resource: &Resource, version: u64) -> api::Resource {
+        if resource.kind() == Kind::Namespace {
+            return namespaces::with_quotas(&self.state, resource, version);
+        }
         let Some(mut concealed) = resource.concealed() else {
             return api::Resource::new(resource, version);
         };

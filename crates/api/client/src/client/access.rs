@@ -1,13 +1,13 @@
 //! Calls of the typed `Resources` and `Access` services.
 
 use gantry_auth::{resource, verb};
-use gantry_model::resource::{Kind, Resource};
+use gantry_model::resource::{Kind, Quota, Resource};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api;
 
 use super::Client;
 
-/// Maximum number of attempts of an update. With a quota, every write in a namespace conflicts with an update of it.
+/// Maximum number of attempts of an update. Some writes in a namespace conflict with an update of it.
 const ATTEMPTS_MAX: usize = 10;
 
 impl Client {
@@ -39,7 +39,13 @@ impl Client {
         Ok(Some((Resource::try_from(found)?, endpoints)))
     }
 
-    async fn find_message(&self, kind: Kind, namespace: &str, name: &str) -> Result<Option<api::Resource>, ApiError> {
+    /// Returns a resource as the server sent it, or `None` if it does not exist.
+    pub async fn find_message(
+        &self,
+        kind: Kind,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<api::Resource>, ApiError> {
         match self.get_message(kind.into(), namespace, name).await {
             Ok(found) => Ok(Some(found)),
             Err(error) if error.code == ErrorCode::NotFound => Ok(None),
@@ -93,22 +99,31 @@ impl Client {
         self.resources().update(&request).await.map(drop)
     }
 
-    /// Applies `change` to the stored resource with the key of `initial`, or to `initial` if there is none, and writes
-    /// the result. Starts again after a conflict. Returns the resource as it was sent.
-    pub async fn upsert_resource(
+    /// Applies `change` to the stored settings and quota of the namespace `initial`, or to `initial` if there are none, and writes
+    /// the result. Starts again after a conflict. Returns the message as it was sent.
+    pub async fn upsert_namespace(
         &self,
         initial: &Resource,
-        change: impl Fn(&mut Resource),
-    ) -> Result<Resource, ApiError> {
+        change: impl Fn(&mut Resource, &mut Quota),
+    ) -> Result<api::Resource, ApiError> {
         let key = initial.key();
         let mut attempts = 1;
         loop {
-            let stored = self.get_resource(key.kind, &key.namespace, &key.name).await?;
-            let (mut resource, version) = stored.unwrap_or_else(|| (initial.clone(), 0));
-            change(&mut resource);
+            let stored = self.find_message(key.kind, &key.namespace, &key.name).await?;
+            let stored = stored.unwrap_or_else(|| api::Resource::new(initial, 0));
+            let version = stored.resource_version();
+            let mut resource = Resource::try_from(stored.clone())?;
+            let mut quota = stored.quota().unwrap_or_default();
+            change(&mut resource, &mut quota);
+            let mut message = api::Resource::new(&resource, version);
+            message.set_quotas(quota, stored.other_limits().to_vec());
+            let request = api::WriteRequest {
+                resource: Some(message.clone()),
+                dry_run: false,
+            };
             let written = match version {
-                0 => self.create_resource(&resource).await,
-                _ => self.update_resource(&resource, version).await,
+                0 => self.resources().create(&request).await,
+                _ => self.resources().update(&request).await,
             };
             match written {
                 Err(error)
@@ -117,7 +132,7 @@ impl Client {
                 {
                     attempts += 1
                 }
-                written => return written.map(|()| resource),
+                written => return written.map(|_| message),
             }
         }
     }

@@ -12,7 +12,7 @@ use gantry_model::resource::{
     AccessTokenSpec, Isolation, Kind, NamespaceSpec, ObjectMeta, OwnerKind, OwnerReference, PodSecurityLevel, Quota,
     Resource, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec, Subject, UserRef, UserSpec,
 };
-use gantry_model::{ApiError, Name, Timestamp, Uid};
+use gantry_model::{ApiError, ByteSize, MilliCpu, Name, Timestamp, Uid};
 
 use super::{Convert, DecodeError, field};
 use crate::api;
@@ -22,11 +22,36 @@ enumeration! { PodSecurityLevel => api::PodSecurityLevel { Privileged, Baseline,
 
 message! { AuditRecord => api::AuditRecord }
 message! { Isolation => api::Isolation }
-message! { NamespaceSpec => api::Namespace }
 message! { Quota => api::Quota }
 message! { RoleSpec => api::Role }
 message! { Rule => api::Rule }
 message! { UserSpec => api::User }
+
+/// The quotas in the message are not part of the settings; see [`api::Resource::quota`].
+impl Convert<api::Namespace> for NamespaceSpec {
+    fn to_proto(&self) -> api::Namespace {
+        let Self {
+            pod_security,
+            allows_link_local,
+            isolation,
+        } = self;
+        api::Namespace {
+            pod_security: Convert::to_proto(pod_security),
+            allows_link_local: *allows_link_local,
+            isolation: Convert::to_proto(isolation),
+            quota: None,
+            other_limits: Vec::new(),
+        }
+    }
+
+    fn from_proto(message: api::Namespace) -> Result<Self, DecodeError> {
+        Ok(Self {
+            pod_security: field("pod_security", message.pod_security)?,
+            allows_link_local: message.allows_link_local,
+            isolation: field("isolation", message.isolation)?,
+        })
+    }
+}
 
 /// A namespace without a level of its own has the cluster's.
 impl Convert<i32> for Option<PodSecurityLevel> {
@@ -48,6 +73,37 @@ impl api::Resource {
             spec: Some(encode_spec(&resource.spec)),
             service_status: None,
             endpoints: Vec::new(),
+        }
+    }
+
+    /// Returns the quota of a namespace, which the model type does not hold; `None` if the message has none.
+    #[must_use]
+    pub fn quota(&self) -> Option<Quota> {
+        let Some(api::resource::Spec::Namespace(namespace)) = &self.spec else {
+            return None;
+        };
+        namespace.quota.as_ref().map(|quota| Quota {
+            services: quota.services,
+            replicas: quota.replicas,
+            cpu: quota.cpu_millis.map(MilliCpu),
+            memory: quota.memory_bytes.map(ByteSize),
+        })
+    }
+
+    /// Returns the limits of a namespace that [`Self::quota`] does not show.
+    #[must_use]
+    pub fn other_limits(&self) -> &[api::QuotaLimit] {
+        match &self.spec {
+            Some(api::resource::Spec::Namespace(namespace)) => &namespace.other_limits,
+            _ => &[],
+        }
+    }
+
+    /// Sets the quota and the other limits of a namespace. Other kinds have neither.
+    pub fn set_quotas(&mut self, quota: Quota, other_limits: Vec<api::QuotaLimit>) {
+        if let Some(api::resource::Spec::Namespace(namespace)) = &mut self.spec {
+            namespace.quota = Convert::to_proto(&quota);
+            namespace.other_limits = other_limits;
         }
     }
 
@@ -272,7 +328,6 @@ fn invalid(field: &str, reason: impl Display) -> ApiError {
 
 #[cfg(test)]
 mod tests {
-    use gantry_model::MilliCpu;
 
     use super::*;
 
@@ -296,10 +351,6 @@ mod tests {
                 allows_link_local: true,
                 isolation: Some(Isolation::default()),
                 pod_security: Some(PodSecurityLevel::Restricted),
-                quota: Quota {
-                    cpu: Some(MilliCpu(0)),
-                    ..Quota::default()
-                },
             }),
             Spec::User(UserSpec {
                 groups: vec![name("dev")],

@@ -5,11 +5,11 @@ use gantry_auth::verb;
 use gantry_client::Client;
 use gantry_model::net::AddressRange;
 use gantry_model::resource::{
-    ANNOTATION_PRIVILEGED_FOR, Isolation, Kind, NamespaceSpec, PodSecurityLevel, Resource, Spec,
+    ANNOTATION_PRIVILEGED_FOR, Isolation, Kind, NamespaceSpec, PodSecurityLevel, Quota, Resource, Spec,
 };
 use gantry_model::spec::{Constraint, ConstraintKey, ConstraintOp, HostPattern, PolicyPorts};
 use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, Name};
-use gantry_proto::api::NamespaceSummary;
+use gantry_proto::api::{self, NamespaceSummary};
 
 use crate::args::Global;
 use crate::failure::Outcome;
@@ -41,7 +41,7 @@ pub struct UpdateArgs {
     /// Maximum number of services
     #[arg(long, value_name = "COUNT")]
     max_services: Option<u64>,
-    /// Maximum number of desired replicas
+    /// Maximum number of replicas
     #[arg(long, value_name = "COUNT")]
     max_replicas: Option<u64>,
     /// Maximum total CPUs of all replicas
@@ -121,8 +121,7 @@ fn listed<T: ToString>(entries: &[T]) -> String {
 }
 
 impl UpdateArgs {
-    fn apply(&self, spec: &mut NamespaceSpec) {
-        let quota = &mut spec.quota;
+    fn apply(&self, spec: &mut NamespaceSpec, quota: &mut Quota) {
         for setting in &self.unset {
             match setting {
                 Setting::PodSecurity => spec.pod_security = None,
@@ -215,10 +214,10 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
         Command::Ls => list(global).await,
         Command::Inspect { name } => {
             let client = Client::open(global).await?;
-            let stored = client.get_resource(Kind::Namespace, "", name.as_str()).await?;
+            let stored = client.find_message(Kind::Namespace, "", name.as_str()).await?;
             show(
                 global,
-                &stored.map_or_else(|| defaults(&name), |(resource, _)| resource),
+                &stored.unwrap_or_else(|| api::Resource::new(&defaults(&name), 0)),
             )
         }
         Command::Update(args) => update(global, &args).await,
@@ -243,15 +242,16 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
     let client = Client::open(global).await?;
     args.check_isolated(&client).await?;
     let is_new = args.isolated && !exists(&client, &args.name).await?;
-    let change = |resource: &mut Resource| {
+    let change = |resource: &mut Resource, quota: &mut Quota| {
         if let Spec::Namespace(spec) = &mut resource.spec {
-            args.apply(spec);
+            args.apply(spec, quota);
         }
         if args.pod_security.is_some() || args.unset.contains(&Setting::PodSecurity) {
             resource.metadata.annotations.remove(ANNOTATION_PRIVILEGED_FOR);
         }
     };
-    let resource = client.upsert_resource(&defaults(&args.name), change).await?;
+    let message = client.upsert_namespace(&defaults(&args.name), change).await?;
+    let resource = Resource::try_from(message.clone())?;
     if args.pod_security == Some(PodSecurityLevel::Privileged) {
         warn_of_host_access(&args.name);
     }
@@ -274,13 +274,25 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
             args.name
         ));
     }
-    show(global, &resource)
+    show(global, &message)
 }
 
-fn show(global: &Global, resource: &Resource) -> Outcome {
+/// Describes a limit of a ResourceQuota for `inspect`.
+fn describe_limit(limit: &api::QuotaLimit) -> String {
+    let scopes = if limit.is_scoped { ", within its scopes" } else { "" };
+    format!("{}={} (ResourceQuota {}{scopes})", limit.key, limit.hard, limit.quota)
+}
+
+fn limit_json(limit: &api::QuotaLimit) -> serde_json::Value {
+    serde_json::json!({"quota": limit.quota, "key": limit.key, "hard": limit.hard, "is_scoped": limit.is_scoped})
+}
+
+fn show(global: &Global, message: &api::Resource) -> Outcome {
+    let resource = Resource::try_from(message.clone())?;
+    let quota = message.quota().unwrap_or_default();
+    let limits = message.other_limits();
     let Spec::Namespace(NamespaceSpec {
         pod_security,
-        quota,
         allows_link_local,
         isolation,
     }) = &resource.spec
@@ -303,6 +315,7 @@ fn show(global: &Global, resource: &Resource) -> Outcome {
             "services": quota.services, "replicas": quota.replicas,
             "cpu_millis": quota.cpu.map(|cpu| cpu.0), "memory_bytes": quota.memory.map(|memory| memory.0),
         },
+        "other_limits": Vec::from_iter(limits.iter().map(limit_json)),
     });
     let mut settings = vec![
         ("pod-security", pod_security.map(describe_level)),
@@ -322,6 +335,7 @@ fn show(global: &Global, resource: &Resource) -> Outcome {
             ("  namespaces", Some(listed(&isolation.allowed_namespaces))),
         ]);
     }
+    settings.extend(limits.iter().map(|limit| ("limit", Some(describe_limit(limit)))));
     let line = |(key, value): (&str, Option<String>)| format!("{key:<14}{}\n", value.as_deref().unwrap_or("not set"));
     let lines: Vec<String> = settings.into_iter().map(line).collect();
     global.print(name, &json, || lines.concat())

@@ -64,7 +64,7 @@ pub(super) fn check_budget(builder: &mut TransactionBuilder<'_>, written: &Resou
         }
         is_large |= amount > namespace_max / CONCURRENT_PARTS;
     }
-    // As under a quota, rewriting the namespace makes concurrent writes check again.
+    // Rewriting the namespace makes concurrent writes check again.
     let namespace = ResourceKey::new(Kind::Namespace, "", key.namespace.as_str());
     if is_large && let Some(stored) = state.resource(&namespace) {
         builder.ops.push(Op::put(stored.clone()));

@@ -335,6 +335,8 @@ fn check_capacity(state: &State, written: &Resource) -> Result<(), ApiError> {
         // The policy limits their size together with their versions.
         (Kind::Config | Kind::Secret, _) => return Ok(()),
         _ if written.is_derived() => return Ok(()),
+        // Otherwise an editor could keep an administrator from setting a quota by filling the namespace.
+        _ if gantry_reconcile::is_quota(&key) => return Ok(()),
         (Kind::Route, _) => ("namespace", CLUSTER_RESOURCES_MAX, Some(ROUTE_BYTES_MAX)),
         (Kind::Generic, true) => ("cluster", CLUSTER_RESOURCES_MAX, Some(GENERIC_BYTES_MAX)),
         (Kind::Generic, false) => ("namespace", CLUSTER_RESOURCES_MAX, Some(GENERIC_BYTES_MAX)),

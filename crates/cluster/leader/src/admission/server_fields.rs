@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use gantry_model::net::{AddressRange, Cidr, Ipv4Net, LinkName};
 use gantry_model::resource::*;
 use gantry_model::spec::*;
-use gantry_model::{BoxedOrDefault, ByteSize, Bytes64, DurationMs, MilliCpu, Name, StaticDefault, Text, Uid};
+use gantry_model::{BoxedOrDefault, ByteSize, Bytes64, DurationMs, Name, StaticDefault, Text, Uid};
 
 pub(super) trait Classified {
     /// Resets the fields that only the server writes to their defaults, at any depth.
@@ -120,12 +120,11 @@ structs! {
     Isolation { client: nodes hosts ports allowed_addresses allowed_namespaces; }
     Listener { client: name port protocol host certificates client_validation; }
     Mirror { client: backend numerator denominator; }
-    NamespaceSpec { client: pod_security quota allows_link_local isolation; }
+    NamespaceSpec { client: pod_security allows_link_local isolation; }
     OwnerReference { client: kind name uid; }
     PortMapping { client: name protocol port target target_name; }
     PortSpec { client: target published published_last protocol mode host_ip interface name; }
     Protections { client: deny allow rate_limits rate_limit_status basic forward; }
-    Quota { client: services replicas cpu memory; }
     RateLimit { client: requests period burst exempt; }
     Redirect { client: scheme host port path status; }
     RoleBindingSpec { client: role subjects; }
@@ -157,7 +156,7 @@ enums_without_fields! {
 
 values! {
     bool, u16, u32, u64, String, (String, String), IpAddr, Ipv4Addr, BTreeSet<u16>, BTreeSet<Ipv4Addr>,
-    AddressRange, ByteSize, Bytes64, Cidr, Constraint, DataEntries, DurationMs, HostPattern, Ipv4Net, LinkName, MilliCpu,
+    AddressRange, ByteSize, Bytes64, Cidr, Constraint, DataEntries, DurationMs, HostPattern, Ipv4Net, LinkName,
     Name, PathPattern, PolicyPorts, Text, Uid,
 }
 

@@ -617,7 +617,7 @@ fn changes_labels(change: &Change) -> bool {
         (Some(Object::Replica(before)), Some(Object::Replica(after))) => {
             before.metadata().labels != after.metadata().labels
         }
-        // Quota checks rewrite a namespace without changing it.
+        // Policy checks rewrite a namespace without changing it.
         (before, Some(Object::Resource(after))) if after.kind() == gantry_model::resource::Kind::Namespace => {
             let before = before.and_then(Object::as_resource);
             before.is_none_or(|before| before.metadata.labels != after.metadata.labels)

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use gantry_leader::admission::policy::{check_write, quota_usage};
+use gantry_leader::admission::policy::check_write;
 use gantry_leader::admission::{self, resources};
 use gantry_model::assignment::AssignmentKey;
 use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::object::{NodeFacts, Replica, ReplicaMetadata};
 use gantry_model::phase::{Observed, Phase};
-use gantry_model::resource::{GenericObject, NamespaceSpec, NetworkPolicy, Resource, Spec};
+use gantry_model::resource::{GenericObject, Measure, NamespaceSpec, NetworkPolicy, ReplicaQuota, Resource, Spec};
 use gantry_model::spec::{Application, EndpointMode, NetworkAttachment, Semantics, ServiceSpec};
 use gantry_model::{Bytes64, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_state::{Object, Op, Transaction};
@@ -540,19 +540,29 @@ fn the_native_api_keeps_policies_within_the_budget_of_their_namespace() {
     }
 }
 
+fn memory_usage(cluster: &Cluster) -> u64 {
+    gantry_reconcile::quota_usage(
+        &cluster.state,
+        &name("shop"),
+        &ReplicaQuota::default(),
+        &Measure::memory_limits(),
+    )
+}
+
 #[test]
 fn projected_files_count_toward_the_memory_quota() {
-    for (entries, mib) in [(0, 0), (3, 3), (100, 16)] {
+    for (entries, mib) in [(0, 64), (3, 67), (100, 80)] {
         let mut cluster = Cluster::new();
         let mut spec = pod("db", 5432);
+        spec.template.first_mut().resources.memory_limit = Some(gantry_model::ByteSize::mib(64));
         let source = json!({"all_keys": {"kind": "config", "name": "site", "optional": false}});
         let mut files = vec![json!({"mode": 0, "source": source}); entries];
         files.push(json!({"path": "token", "mode": 0, "source": {"token": {"lifetime": 600_000}}}));
         let volume = json!({"name": "site", "memory": true, "projection": {"files": files}});
         spec.template.volumes = from_value(json!([volume])).expect("a valid volume");
         cluster.apply(&application(&[("db", spec)]));
-        let used = quota_usage(&cluster.state, &name("shop")).memory;
-        assert_eq!(used, Some(gantry_model::ByteSize::mib(mib)));
+        let used = memory_usage(&cluster);
+        assert_eq!(used, gantry_model::ByteSize::mib(mib).0);
     }
 }
 
@@ -567,7 +577,7 @@ fn quota_counts_the_template_of_an_adopted_replica() {
     };
     cluster.run_pod(1, "db", limited(64), true);
     cluster.run_pod(2, "bare", limited(512), true);
-    let before = quota_usage(&cluster.state, &name("shop")).memory;
+    let before = memory_usage(&cluster);
     let service = cluster.service("db");
     assert!(service.rollout.is_none());
     let mut revision = service.revision_record("adoption".to_string());
@@ -581,7 +591,7 @@ fn quota_counts_the_template_of_an_adopted_replica() {
     };
     let ops = vec![Op::put(Object::Revision(revision)), transfer];
     cluster.commit(&Transaction::new(Timestamp(1), ops));
-    assert!(quota_usage(&cluster.state, &name("shop")).memory > before);
+    assert!(memory_usage(&cluster) > before);
 }
 
 #[test]

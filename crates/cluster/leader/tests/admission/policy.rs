@@ -1,10 +1,10 @@
-//! Pod Security levels, reserved settings and quotas.
+//! Pod Security levels and reserved settings.
 
 mod volumes;
 
 use gantry_leader::admission::policy::{check_write, raise_levels, reset_level};
-use gantry_model::object::{Replica, Slot};
-use gantry_model::resource::{Kind, NamespaceSpec, PodSecurityLevel, Quota, Resource, ResourceKey, Spec};
+use gantry_model::object::Replica;
+use gantry_model::resource::{Kind, NamespaceSpec, PodSecurityLevel, Resource, ResourceKey, Spec};
 use gantry_model::spec::{
     Container, Delivery, ExecHook, Hook, Join, JoinKind, JoinSource, NamespaceMode, ProjectMount, Ulimit, User,
     UserNamespace,
@@ -16,13 +16,12 @@ const ADMIN: bool = true;
 const EDITOR: bool = false;
 
 impl Cluster {
-    fn configure(&mut self, pod_security: Option<PodSecurityLevel>, quota: Quota) {
+    fn configure(&mut self, pod_security: Option<PodSecurityLevel>) {
         let resource = Resource::new(
             None,
             name("shop"),
             Spec::Namespace(NamespaceSpec {
                 pod_security,
-                quota,
                 ..NamespaceSpec::default()
             }),
         );
@@ -159,7 +158,7 @@ fn host_access_exists_only_in_a_privileged_namespace() {
         assert_eq!(cluster.level(), Some(PodSecurityLevel::Privileged), "{text}");
 
         let mut cluster = Cluster::new();
-        cluster.configure(Some(PodSecurityLevel::Baseline), Quota::default());
+        cluster.configure(Some(PodSecurityLevel::Baseline));
         assert_fails(cluster.write("web", spec, ADMIN), ErrorCode::Denied, text);
     }
 }
@@ -198,7 +197,7 @@ fn baseline_rejects_a_raised_nice_limit_but_not_memlock() {
 fn configured_level_applies_to_admins() {
     let mut cluster = Cluster::new();
     cluster.write("old", spec(), ADMIN).expect("no level is set");
-    cluster.configure(Some(PodSecurityLevel::Restricted), Quota::default());
+    cluster.configure(Some(PodSecurityLevel::Restricted));
     assert_fails(cluster.write("web", spec(), ADMIN), ErrorCode::Denied, "non-root");
     cluster.write("old", scaled(0), ADMIN).expect("it adds no violation");
     cluster
@@ -264,7 +263,7 @@ fn a_namespace_stays_privileged_until_no_revision_with_host_access_can_run() {
 fn a_stricter_level_conflicts_with_concurrent_host_access() {
     for is_level_first in [true, false] {
         let mut cluster = Cluster::new();
-        cluster.configure(Some(PodSecurityLevel::Privileged), Quota::default());
+        cluster.configure(Some(PodSecurityLevel::Privileged));
         let level = cluster.level_change(Some(PodSecurityLevel::Baseline));
         let service = cluster.checked(&application(&[("agent", privileged())]), EDITOR);
         let mut transactions = [service.expect("it is privileged"), level.expect("it is empty")];
@@ -501,129 +500,6 @@ fn editor_cannot_store_unlimited_configs() {
 }
 
 #[test]
-fn quota_rejects_only_increases() {
-    let mut cluster = Cluster::new();
-    cluster.write("web", scaled(5), EDITOR).expect("no quota is set");
-    cluster.configure(
-        None,
-        Quota {
-            replicas: Some(3),
-            ..Quota::default()
-        },
-    );
-    assert_fails(
-        cluster.write("web", scaled(6), ADMIN),
-        ErrorCode::Exhausted,
-        "quota for replicas",
-    );
-    cluster.write("web", scaled(4), EDITOR).expect("it decreases the total");
-    cluster.configure(
-        None,
-        Quota {
-            memory: Some(gantry_model::ByteSize::mib(64)),
-            ..Quota::default()
-        },
-    );
-    assert_fails(
-        cluster.write("db", spec(), EDITOR),
-        ErrorCode::Exhausted,
-        "memory limit",
-    );
-}
-
-#[test]
-fn manual_cron_runs_count_toward_the_quota() {
-    let mut cluster = Cluster::new();
-    cluster.configure(
-        None,
-        Quota {
-            replicas: Some(2),
-            ..Quota::default()
-        },
-    );
-    cluster.write("backup", cron(), EDITOR).expect("it fits");
-    let run = |cluster: &mut Cluster| -> Result<(), ApiError> {
-        let service = cluster.service("backup");
-        let (mut decision, _) = admission::control_cron(&cluster.state, &cluster.env, &service, CronAction::Run)?;
-        check_write(&cluster.state, &mut decision.transaction, EDITOR)?;
-        cluster.commit(&decision.transaction);
-        Ok(())
-    };
-    run(&mut cluster).expect("the cron job counts as its first run");
-    run(&mut cluster).expect("a second run fits");
-    assert_fails(run(&mut cluster), ErrorCode::Exhausted, "3 requested");
-    assert_fails(
-        cluster.write("web", scaled(1), EDITOR),
-        ErrorCode::Exhausted,
-        "3 requested",
-    );
-}
-
-#[test]
-fn concurrent_writes_under_a_quota_conflict() {
-    let mut cluster = Cluster::new();
-    cluster.configure(
-        None,
-        Quota {
-            services: Some(1),
-            ..Quota::default()
-        },
-    );
-    let [first, second] = ["a", "b"].map(|service| {
-        cluster
-            .checked(&application(&[(service, spec())]), EDITOR)
-            .expect("it fits")
-    });
-    cluster.commit(&first);
-    let (outcome, _) = cluster.state.apply(cluster.state.revision() + 1, 1, &second);
-    assert!(matches!(outcome, Outcome::Rejected(_)), "{outcome:?}");
-}
-
-#[test]
-fn stopping_replicas_over_the_quota_block_new_ones() {
-    let mut cluster = Cluster::new();
-    cluster.add_node(NodeFacts::default());
-    cluster.configure(
-        None,
-        Quota {
-            replicas: Some(1),
-            ..Quota::default()
-        },
-    );
-    cluster.write("web", scaled(1), EDITOR).expect("it fits");
-    let service = cluster.service("web").id;
-    let stopping = |index: u32| {
-        let replica = serde_json::json!({
-            "id": ReplicaId(index.into()), "service": service, "namespace": "shop", "service_name": "web",
-            "slot": Slot::Index(index), "revision": 1, "node": NodeId(1), "desired": "stop",
-            "observed": { "phase": "running" }, "created_at": 1,
-        });
-        let replica: Replica = serde_json::from_value(replica).expect("a valid replica");
-        Transaction::new(Timestamp(1), vec![Op::Put(Box::new(Object::Replica(replica)))])
-    };
-    let changed = with(|spec| {
-        spec.mode = Mode::Replicated { replicas: 1 };
-        spec.template.containers[0].spec.read_only = true;
-    });
-    cluster.commit(&stopping(1));
-    cluster
-        .write("web", changed, EDITOR)
-        .expect("one replica may be stopping");
-    cluster.commit(&stopping(2));
-    assert_fails(
-        cluster.write("web", scaled(1), EDITOR),
-        ErrorCode::Exhausted,
-        "stopping replicas",
-    );
-    cluster.write("web", scaled(0), EDITOR).expect("it starts no replica");
-    assert_fails(
-        cluster.write("db", scaled(1), EDITOR),
-        ErrorCode::Exhausted,
-        "stopping replicas",
-    );
-}
-
-#[test]
 fn unnamed_network_belongs_to_the_namespace() {
     let attached = with(|spec| spec.networks = [(name("back"), NetworkAttachment::default())].into());
     let mut application = application(&[("web", attached)]);
@@ -631,28 +507,6 @@ fn unnamed_network_belongs_to_the_namespace() {
     let mut cluster = Cluster::new();
     cluster.apply(&application);
     assert!(cluster.service("web").networks.contains_key("shop_back"));
-}
-
-#[test]
-fn a_deleted_service_counts_toward_the_quota_while_it_has_finalizers() {
-    let mut cluster = Cluster::new();
-    let quota = Quota {
-        services: Some(1),
-        ..Quota::default()
-    };
-    cluster.configure(None, quota);
-    cluster.write("web", spec(), EDITOR).expect("it fits");
-    cluster.edit("web", |web| {
-        web.deleting = true;
-        web.metadata.finalizers.push("held".to_string());
-    });
-    assert_fails(
-        cluster.write("db", spec(), EDITOR),
-        ErrorCode::Exhausted,
-        "quota for services",
-    );
-    cluster.edit("web", |web| web.metadata.finalizers.clear());
-    cluster.write("db", spec(), EDITOR).expect("web is about to disappear");
 }
 
 #[test]
@@ -708,57 +562,6 @@ fn later_namespace_does_not_share_a_volume_by_accident() {
         "in use by namespace shop",
     );
     cluster.checked(&later("shop_eu_other"), ADMIN).expect("it is unused");
-}
-
-#[test]
-fn quota_covers_the_revision_that_an_update_replaces() {
-    let sized = |replicas: u32, mib: u64| {
-        let mut spec = scaled(replicas);
-        spec.template.first_mut().resources.memory_limit = Some(gantry_model::ByteSize::mib(mib));
-        spec
-    };
-    let mut cluster = Cluster::new();
-    cluster.write("old", scaled(1), EDITOR).expect("no quota is set");
-    let quota = Quota {
-        memory: Some(gantry_model::ByteSize::mib(128)),
-        ..Quota::default()
-    };
-    cluster.configure(None, quota);
-    assert_fails(
-        cluster.write("old", sized(4, 16), EDITOR),
-        ErrorCode::Exhausted,
-        "without a memory limit",
-    );
-    cluster.write("web", sized(1, 128), EDITOR).expect("it fits");
-    // A rollback would run four replicas of 128 MiB.
-    assert_fails(
-        cluster.write("web", sized(4, 16), EDITOR),
-        ErrorCode::Exhausted,
-        "quota for memory",
-    );
-    cluster.write("web", sized(1, 16), EDITOR).expect("it adds nothing");
-    assert_fails(
-        cluster.write("db", sized(1, 64), EDITOR),
-        ErrorCode::Exhausted,
-        "quota for memory",
-    );
-    cluster.complete_rollout("web");
-    cluster
-        .write("db", sized(1, 64), EDITOR)
-        .expect("the earlier revision is unused");
-
-    cluster.write("web", sized(1, 64), EDITOR).expect("it fits");
-    cluster.complete_rollout("web");
-    cluster.pause_rollback("web");
-    assert_fails(
-        cluster.write("web", sized(4, 16), EDITOR),
-        ErrorCode::Exhausted,
-        "quota for memory",
-    );
-    cluster.complete_rollout("web");
-    cluster
-        .write("web", sized(4, 16), EDITOR)
-        .expect("the rollback has completed");
 }
 
 #[test]

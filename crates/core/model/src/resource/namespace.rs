@@ -32,9 +32,6 @@ pub struct NamespaceSpec {
     /// The level enforced for every caller. `None` means baseline; see [`ANNOTATION_PRIVILEGED_FOR`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_security: Option<PodSecurityLevel>,
-    /// Limits on the namespace's total usage.
-    #[serde(default)]
-    pub quota: Quota,
     /// Whether its replicas may connect to link-local addresses, and to the other addresses of cloud metadata services.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allows_link_local: bool,
@@ -55,17 +52,16 @@ pub enum PodSecurityLevel {
     Restricted,
 }
 
-/// Limits on the totals of a namespace; `None` is unlimited.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+/// The limits on the totals of a namespace that the native API sets; `None` is unlimited. They are stored as a ResourceQuota.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Quota {
-    /// Number of services.
+    /// Number of services, and separately of frontends and of gateways.
     pub services: Option<u64>,
-    /// Number of desired replicas.
+    /// Number of replicas.
     pub replicas: Option<u64>,
-    /// CPU of all desired replicas, each counted at the larger of its limit and its reservation.
+    /// Sum of the replicas' CPU limits.
     pub cpu: Option<MilliCpu>,
-    /// Memory of all desired replicas, each counted at the larger of its limit and its reservation.
+    /// Sum of the replicas' memory limits.
     pub memory: Option<ByteSize>,
 }
 

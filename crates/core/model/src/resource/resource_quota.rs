@@ -1,4 +1,4 @@
-//! What a ResourceQuota allows the replicas of its namespace. Out of scope: the counts of other objects, which the Kubernetes API checks.
+//! What a ResourceQuota allows the replicas of its namespace. Out of scope: the counts of other objects, which only admission checks.
 
 use std::fmt;
 
@@ -78,6 +78,18 @@ impl ScopeProperty {
 }
 
 impl Measure {
+    /// Returns the total `limits.cpu`.
+    #[must_use]
+    pub fn cpu_limits() -> Self {
+        Self::Compute(Setting::Limit, CPU.to_string())
+    }
+
+    /// Returns the total `limits.memory`.
+    #[must_use]
+    pub fn memory_limits() -> Self {
+        Self::Compute(Setting::Limit, MEMORY.to_string())
+    }
+
     /// Returns what one replica adds to the total.
     #[must_use]
     pub fn of(&self, spec: &ServiceSpec) -> u64 {
@@ -85,7 +97,11 @@ impl Measure {
         let Self::Compute(setting, resource) = self else {
             return 1;
         };
-        let containers = setting.of_replica(template, resource);
+        let mut containers = setting.of_replica(template, resource);
+        // Only the Kubernetes API checks that a limit for the whole replica covers what its containers reserve.
+        if setting.of_template(template, resource) > 0 {
+            containers = containers.max(Setting::Request.of_replica(template, resource));
+        }
         match containers > 0 && self.counts_volumes(spec) {
             true => template
                 .memory_volume_sizes()

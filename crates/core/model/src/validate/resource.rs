@@ -5,9 +5,9 @@ use super::field::{Field, collect};
 use super::frontend::check_frontend;
 use super::ingress::{check_gateway, check_route};
 use super::object::{check_data_key, check_labels};
-use crate::limits::{CPU_MAX, IDENTIFIER_BYTES_MAX, RULES_MAX};
+use crate::limits::{CPU_MAX, IDENTIFIER_BYTES_MAX, RULES_MAX, SIZE_MAX};
 use crate::resource::{
-    API_GROUP, BUILT_IN_ROLES, DataObject, GenericType, Kind, ObjectMeta, OwnerKind, Resource, RoleBindingSpec,
+    API_GROUP, BUILT_IN_ROLES, DataObject, GenericType, Kind, ObjectMeta, OwnerKind, Quota, Resource, RoleBindingSpec,
     RoleRef, RoleSpec, Spec, Subject,
 };
 use crate::spec::DataKind;
@@ -27,6 +27,22 @@ const RESERVED_NETWORKS: [&str; 5] = ["bridge", "container", "default", "host", 
 
 /// Maximum number of combinations that the rules of one role expand to. The escalation check visits each.
 const PERMISSIONS_MAX: usize = 4096;
+
+impl Quota {
+    /// Checks that each limit is in range.
+    ///
+    /// # Errors
+    /// The broken rules.
+    pub fn validate(&self) -> Result<(), Violations> {
+        collect(|root| {
+            let at = root.key("quota");
+            at.key("services").at_most(self.services, SIZE_MAX.0);
+            at.key("replicas").at_most(self.replicas, SIZE_MAX.0);
+            at.key("cpu").at_most(self.cpu, CPU_MAX);
+            at.key("memory").size(self.memory);
+        })
+    }
+}
 
 impl Resource {
     /// Checks the metadata and the spec.
@@ -73,9 +89,6 @@ impl Resource {
         match &self.spec {
             Spec::Namespace(namespace) => {
                 let at = root.key("namespace");
-                let quota = &namespace.quota;
-                at.key("quota").key("cpu").at_most(quota.cpu, CPU_MAX);
-                at.key("quota").key("memory").size(quota.memory);
                 check_isolation(at.key("isolation"), namespace);
             }
             Spec::User(user) => {

@@ -5,6 +5,7 @@
 pub(crate) mod autoscaler;
 mod budget;
 mod limits;
+pub mod native_quota;
 mod quota;
 mod usage;
 

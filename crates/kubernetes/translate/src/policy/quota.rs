@@ -1,25 +1,27 @@
 //! ResourceQuotas: their statuses, and their check of the writes through either API. See `docs/kubernetes/policies.md`.
 //!
+//! For example, a quota has `pods: 3`, and a Compose service has had five replicas since before it. Scaling the service to four passes,
+//! because no total rises. Scaling it to six fails for every caller. Creating a Deployment passes, and it gets no pods.
+//!
 //! **Invariant:** a status and a check use the same totals, which are computed from the state. A status that a client writes binds nothing.
 //! Out of scope: the pods of workloads, which the reconciler creates only if they fit.
 
 use std::collections::BTreeSet;
 
-use gantry_auth::verb::UPDATE;
-use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_kube_objects::quantity::Quantity;
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::object::Service;
 use gantry_model::resource::{FIELD_SETTINGS, Kind};
-use gantry_model::{ApiError, Name};
+use gantry_model::{ApiError, Cause, ErrorCode, Name};
 use gantry_reconcile::{
-    Refusal, check_specified, limit_ranges, lock_quota, replica_quotas, replicas_max, resource_quotas,
+    Refusal, check_countable, check_stopping, limit_ranges, lock_quota, replicas_max, resource_quotas, starts_replicas,
 };
 use gantry_state::{Change, Key, Object as Record, Op, Outcome, State, Table, Transaction};
 use serde_json::{Value, json};
 
+use super::native_quota;
 use super::usage::{self, Lister};
-use crate::{Entry, Handler, Object, ObjectKey, Put, Source, Write, document, status_of};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, status_of};
 
 /// The handler of ResourceQuotas.
 pub(crate) struct Quotas(pub Lister);
@@ -30,6 +32,8 @@ impl Handler for Quotas {
             Source::Resources(Kind::Generic),
             Source::Resources(Kind::Config),
             Source::Resources(Kind::Secret),
+            Source::Resources(Kind::Frontend),
+            Source::Resources(Kind::Gateway),
             Source::Resources(Kind::Role),
             Source::Resources(Kind::RoleBinding),
             Source::Table(Table::Service),
@@ -80,9 +84,20 @@ impl Handler for Quotas {
         if put.subresource != "status" || stored["status"] == self.status(write.state(), put.new) {
             stored.remove_at("status");
         }
-        let settings = serde_json::to_value(usage::replica_quota(put.new)).map_err(Status::internal)?;
-        stored.set(FIELD_SETTINGS, settings);
+        usage::record_replica_quota(&mut stored)?;
+        native_quota::follow_put(write, put.resource, put.new)?;
         document::put(write, put.resource, &stored)
+    }
+
+    fn delete(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        old: &Value,
+        options: &DeleteOptions,
+    ) -> Result<(), Status> {
+        native_quota::follow_deletion(write, &ObjectKey::of(old))?;
+        document::delete(write, resource, old, options)
     }
 }
 
@@ -101,10 +116,9 @@ impl Quotas {
     /// Checks what a transaction stores against the ResourceQuotas and LimitRanges, and makes it conflict with concurrent writes that
     /// raise the same totals.
     pub(crate) fn check(&self, state: &State, transaction: &mut Transaction) -> Result<(), ApiError> {
-        let refused =
-            |object: String, refusal: Refusal| ApiError::exhausted(object, refusal.to_string()).hint(refusal.hint());
         for service in transaction.ops.iter().filter_map(Op::service) {
-            check_service(state, service).map_err(|refusal| refused(service.object(), refusal))?;
+            check_ranges(state, service)
+                .map_err(|refusal| ApiError::exhausted(service.object(), refusal.to_string()).hint(refusal.hint()))?;
         }
         let namespaces: BTreeSet<&Name> = transaction
             .ops
@@ -123,12 +137,13 @@ impl Quotas {
         if let (Outcome::Rejected(failure), _) = after.apply_or_reject(state.revision() + 1, 0, &unconditional) {
             return Err(ApiError::internal("", failure.to_string()));
         }
+        check_services(state, &after, &transaction.ops)?;
         for stored in quotas {
             let quota = document::value_of(ResourceType::named(KubeKind::ResourceQuota), stored);
-            let namespace = format!("namespace {}", quota.text("metadata.namespace"));
+            let namespace = quota.text("metadata.namespace");
             if self
                 .is_raised((state, &after), &quota)
-                .map_err(|refusal| refused(namespace, refusal))?
+                .map_err(|refusal| exceeded(namespace, &refusal))?
             {
                 let (unchanged, rewrite) = lock_quota(state, stored);
                 transaction.require.push(unchanged);
@@ -154,6 +169,45 @@ impl Quotas {
     }
 }
 
+/// Checks that the written services get no replicas that the totals would miss.
+fn check_services(before: &State, after: &State, ops: &[Op]) -> Result<(), ApiError> {
+    let mut starting = BTreeSet::new();
+    // A transaction can store a service twice, and the last write wins.
+    for service in ops.iter().filter_map(|op| after.service(op.service()?.id)) {
+        check_countable(before, after, service).map_err(|refusal| uncountable(service, &refusal))?;
+        if starts_replicas(before, after, service) {
+            starting.insert(&service.namespace);
+        }
+    }
+    for namespace in starting {
+        check_stopping(before, namespace).map_err(|refusal| {
+            ApiError::exhausted(format!("namespace {namespace}"), refusal.to_string())
+                .hint("wait until they have stopped, or ask an administrator to raise the quota")
+        })?;
+    }
+    Ok(())
+}
+
+/// Returns the error for a total that would exceed its limit.
+fn exceeded(namespace: &str, refusal: &Refusal) -> ApiError {
+    ApiError::exhausted(format!("namespace {namespace}"), refusal.to_string())
+        .caused_by(Cause::Quota)
+        .hint("delete or scale down something in the namespace, let rollouts complete, or ask an administrator to raise the quota")
+}
+
+/// Returns the error for a service that lacks a request or a limit, in its spec or in an earlier revision.
+fn uncountable(service: &Service, refusal: &Refusal) -> ApiError {
+    let error = ApiError::about(ErrorCode::Exhausted, service.reference(), refusal.to_string());
+    match refusal {
+        Refusal::Spec(_) => error
+            .caused_by(Cause::LimitRequired)
+            .hint("set it in deploy.resources of every container, and set a size for every shared volume in memory"),
+        Refusal::NoRoom(_) | Refusal::Missing(_) => {
+            error.hint("set it first, and scale up after the rollout has completed")
+        }
+    }
+}
+
 /// Returns the namespace of an operation that can raise a total.
 fn charged_namespace<'a>(state: &'a State, op: &'a Op) -> Option<&'a Name> {
     if let Op::SetMetadata { replica, metadata } = op {
@@ -172,8 +226,8 @@ fn charged_namespace<'a>(state: &'a State, op: &'a Op) -> Option<&'a Name> {
     written.metadata.namespace.as_ref().filter(|_| is_charged)
 }
 
-/// Checks the containers of a service that is admitted as a whole, if the write gives it new ones.
-fn check_service(state: &State, service: &Service) -> Result<(), Refusal> {
+/// Checks the containers of a service that is admitted as a whole against the LimitRanges, if the write gives it new ones.
+fn check_ranges(state: &State, service: &Service) -> Result<(), Refusal> {
     let spec = &service.spec;
     let is_known = |stored: &Service| {
         stored.spec.template == spec.template && replicas_max(state, service) <= replicas_max(state, stored)
@@ -186,8 +240,7 @@ fn check_service(state: &State, service: &Service) -> Result<(), Refusal> {
             .check(&spec.template)
             .map_err(|error| Refusal::Spec(error.to_string()))?;
     }
-    let mut quotas = replica_quotas(state, &service.namespace);
-    quotas.try_for_each(|(stored, quota)| check_specified(stored.metadata.name.as_str(), &quota, spec))
+    Ok(())
 }
 
 /// Checks that the caller may write or delete an object that limits its namespace. Other kinds need nothing.
@@ -195,7 +248,6 @@ pub(crate) fn authorize(write: &Write<'_>, resource: &ResourceType, key: &Object
     if !matches!(resource.built_in_kind(), KubeKind::LimitRange | KubeKind::ResourceQuota) {
         return Ok(());
     }
-    let update = Attributes::new(UPDATE, Kind::Namespace.plural(), Scope::Cluster).named(&key.namespace);
-    let allowed = Authorizer::new(write.state().rbac()).authorize(write.principal, &update);
+    let allowed = write.authorize_namespace_update(&key.namespace);
     allowed.map_err(|error| status_of(resource, &key.name, &error))
 }

@@ -3,10 +3,11 @@
 use gantry_kube_objects::defaults::STORAGE_CLASS;
 use gantry_kube_objects::quantity::Quantity;
 use gantry_kube_objects::types::Access;
-use gantry_kube_objects::{Json, KubeKind, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::Name;
 use gantry_model::resource::{
-    GenericType, Kind, Measure, QuotaScope, ReplicaQuota, Resource, ResourceKey, ScopeProperty, Setting, Spec,
+    FIELD_SETTINGS, GenericType, Kind, Measure, QuotaScope, ReplicaQuota, Resource, ResourceKey, ScopeProperty,
+    Setting, Spec,
 };
 use gantry_model::spec::PortMode;
 use gantry_reconcile::quota_usage;
@@ -27,6 +28,15 @@ const COUNTED: [&str; 5] = [
     "secrets",
     "services",
 ];
+
+/// The key that counts native services: Compose services, workloads and submitted pods, but not the runs of cron jobs.
+pub(super) const KEY_SERVICES: &str = "count/services.gantry";
+
+/// The key that counts stored frontends, including those of Kubernetes Services.
+pub(super) const KEY_FRONTENDS: &str = "count/frontends.gantry";
+
+/// The key that counts native gateways.
+pub(super) const KEY_GATEWAYS: &str = "count/gateways.gantry";
 
 /// Separates the name of a StorageClass from a key that counts only its claims.
 const CLASS_INFIX: &str = ".storageclass.storage.k8s.io/";
@@ -56,7 +66,10 @@ pub(super) fn of(state: &State, quota: &Value, key: &str, list: Lister) -> Optio
             return Some(sizes.fold(Quantity::default(), |sum, size| sum + size));
         }
         "persistentvolumeclaims" | "count/persistentvolumeclaims" => claims(state, quota, class).len(),
-        _ if !scopes(quota).is_empty() => 0,
+        _ if is_scoped(quota) => 0,
+        KEY_SERVICES => native_services(state, &Name::new(namespace).ok()?),
+        KEY_FRONTENDS => state.resources_in(Kind::Frontend, namespace).count(),
+        KEY_GATEWAYS => state.resources_in(Kind::Gateway, namespace).count(),
         "services.loadbalancers" => {
             let services = document::read_all(state, KubeKind::Service, Some(namespace));
             services
@@ -74,8 +87,28 @@ pub(super) fn of(state: &State, quota: &Value, key: &str, list: Lister) -> Optio
     Quantity::parse(&total.to_string())
 }
 
+/// Counts for [`KEY_SERVICES`]. A finalizer keeps the record, ports and virtual IPs of a deleted service indefinitely.
+fn native_services(state: &State, namespace: &Name) -> usize {
+    let services = state.services_in(namespace).filter(|service| service.owner.is_none());
+    services
+        .filter(|service| !service.deleting || !service.metadata.finalizers.is_empty())
+        .count()
+}
+
+/// Returns whether a quota counts only some pods or claims.
+pub(super) fn is_scoped(quota: &Value) -> bool {
+    !scopes(quota).is_empty()
+}
+
+/// Adds the limits on replicas to a quota that is about to be stored, in the form that the reconciler reads.
+pub(super) fn record_replica_quota(quota: &mut Value) -> Result<(), Status> {
+    let settings = serde_json::to_value(replica_quota(quota)).map_err(Status::internal)?;
+    quota.set(FIELD_SETTINGS, settings);
+    Ok(())
+}
+
 /// Returns the limits of a quota on replicas.
-pub(super) fn replica_quota(quota: &Value) -> ReplicaQuota {
+fn replica_quota(quota: &Value) -> ReplicaQuota {
     let Some(scopes) = scopes(quota).iter().map(replica_scope).collect() else {
         return ReplicaQuota::default();
     };

@@ -168,6 +168,9 @@ fn could_be_implicit(state: &State, namespace: &Resource) -> bool {
         && metadata.labels.is_empty()
         && metadata.annotations.is_empty()
         && metadata.finalizers.is_empty()
+        && gantry_reconcile::resource_quotas(state, &metadata.name)
+            .next()
+            .is_none()
         && state.owned_by(metadata.uid).next().is_none()
 }
 

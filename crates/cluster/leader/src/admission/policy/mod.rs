@@ -1,4 +1,4 @@
-//! Pod Security levels, reserved settings and quotas; see `docs/design/access-control.md`.
+//! Pod Security levels and reserved settings; see `docs/design/access-control.md`.
 //!
 //! **Invariant:** the checks read the transaction, not the request, so they cover every method that writes a service.
 //! **Invariant:** a namespace is the unit of trust. Nothing in it is shielded from its editors.
@@ -12,7 +12,7 @@
 //!   with host access, [`raise_levels`] has run before and added the level `privileged` to the same transaction, so the write passes.
 //! - The service publishes port 80. No level forbids that, but the port is *reserved*, because all namespaces compete for it. A
 //!   caller with host access may add it. An editor may not, but may keep it in later updates.
-//! - The service has neither. Only the quotas remain to be checked.
+//! - The service has neither. It passes, and the caller goes on to the quotas (`check_limits` in `gantry-kube-translate`).
 //!
 //! # Concurrent writes
 //!
@@ -20,13 +20,13 @@
 //! unchanged. One that consumes something limited, or that relies on the level `privileged`, also stores the settings again as they
 //! are. Of two such transactions only the first commits, and the second is decided again.
 
+mod data_size;
 mod expressions;
 mod isolation;
 mod level;
 mod loopback;
 mod ownership;
 mod pod_security;
-mod quota;
 mod reserved;
 mod shares;
 mod tags;
@@ -48,7 +48,6 @@ use super::unchanged;
 pub use expressions::check as check_expressions;
 pub use isolation::{check as check_isolation, has_listener_host, others as other_isolated};
 pub use level::{is_privileged, raise_levels, raised_for, reset_level};
-pub use quota::quota_usage;
 pub use reserved::names_machine;
 pub use shares::{check_derived_ports, check_gateway_count};
 pub use tags::{check_tag_changes, privileged_tags};
@@ -72,8 +71,6 @@ struct Writes<'a> {
     services: Vec<&'a Service>,
     /// For each replica that gets an ephemeral container or another image, its service as if the template had that.
     extended: Vec<Service>,
-    /// The replicas that request new sizes.
-    resized: Vec<(&'a Replica, &'a TemplateChanges)>,
     /// Configs and secrets.
     data: Vec<&'a Resource>,
     /// Stored frontends and routes whose spec is new.
@@ -90,13 +87,10 @@ struct HostBackup {
     setting: String,
 }
 
-impl<'a> Writes<'a> {
+impl Writes<'_> {
     /// Adds the changes of one replica. They are in no service's template, so the checks of services would miss them.
-    fn add_changes(&mut self, state: &State, replica: &'a Replica, changes: &'a TemplateChanges) {
+    fn add_changes(&mut self, state: &State, replica: &Replica, changes: &TemplateChanges) {
         let stored = &replica.metadata().changes;
-        if changes.requested != stored.requested {
-            self.resized.push((replica, changes));
-        }
         if !has_same_images(stored, changes)
             && let Some(service) = state.service(replica.service)
             && let Some(revision) = state.revision_without_changes(replica)
@@ -127,7 +121,7 @@ fn has_same_images(stored: &TemplateChanges, written: &TemplateChanges) -> bool 
 ///
 /// # Errors
 /// [`ErrorCode::Denied`] for a Pod Security violation, a reserved setting or a new object in a namespace that is being deleted, and
-/// [`ErrorCode::Exhausted`] for a quota.
+/// [`ErrorCode::Exhausted`] if the namespace takes more than its share of something.
 pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access: bool) -> Result<(), ApiError> {
     termination::check(state, &transaction.ops)?;
     isolation::check_changes(state, &transaction.ops)?;
@@ -190,14 +184,13 @@ impl NamespaceCheck<'_> {
             check_reserved(state, writes)?;
         }
         if !self.has_host_access {
-            quota::check_data(state, namespace, &writes.data, ops)?;
+            data_size::check(state, namespace, &writes.data, ops)?;
         }
         must_serialize |= self.relies_on_privileged_level();
         must_serialize |= expressions::check(state, namespace, &claimants)?;
         if !self.may_take_shared_resources() {
             must_serialize |= shares::check(state, namespace, &claimants)?;
         }
-        must_serialize |= self.check_quotas()?;
         Ok(must_serialize)
     }
 
@@ -240,21 +233,6 @@ impl NamespaceCheck<'_> {
                 .writes
                 .active_services()
                 .any(|service| level::gains_host_access(self.state, service))
-    }
-
-    /// Checks the quotas in the namespace's settings, which also bind administrators. Returns whether the write uses more of one.
-    fn check_quotas(&self) -> Result<bool, ApiError> {
-        let Some(settings) = self.state.namespace(self.namespace) else {
-            return Ok(false);
-        };
-        for claimant in &self.writes.exposed {
-            quota::check_frontends(self.state, *claimant, &settings.quota)?;
-        }
-        let mut uses_more = quota::check(self.state, self.namespace, &settings.quota, &self.writes.services)?;
-        for (replica, changes) in &self.writes.resized {
-            uses_more |= quota::check_resize(self.state, replica, changes, &settings.quota)?;
-        }
-        Ok(uses_more)
     }
 }
 

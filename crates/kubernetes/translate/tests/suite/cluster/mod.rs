@@ -13,6 +13,7 @@ pub use client::{assert_refused, condition};
 use gantry_auth::Principal;
 use gantry_env::{Env, FreshIds, Seeded};
 use gantry_kube_translate::workloads::pods::{name_of, replica_named};
+use gantry_kube_translate::{Write, native_quota};
 use gantry_leader::admission::{self, policy};
 use gantry_leader::tasks::garbage;
 use gantry_leader::volumes::deletion::{self, Step};
@@ -20,6 +21,7 @@ use gantry_leader::volumes::renaming;
 use gantry_leader::{Clocks, Controller, MetricSample, NodeInfo, Report, VolatileState, register, report};
 use gantry_model::object::{ClusterConfig, ClusterRecord, ImageRecord, NodeFacts, Replica, RootCertificate, TagRecord};
 use gantry_model::phase::{Desired, Exit, Observed, Phase};
+use gantry_model::resource::{NamespaceSpec, Quota, Resource, Spec};
 use gantry_model::spec::{ServiceSpec, Usage};
 use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu, Name, NodeId, Timestamp};
@@ -221,6 +223,20 @@ impl Cluster {
         let application = admission::application_of(&self.state, &namespace, &name, &spec);
         let decision = admission::apply(&self.state, &self.env, &application, false)?;
         self.commit_natively(decision.transaction)
+    }
+
+    /// Sets the quota of `default` as `gantry namespace update` does.
+    pub fn set_native_quota(&mut self, quota: Quota) -> Result<(), ApiError> {
+        let namespace = Name::new("default").expect("a valid name");
+        let settings = Resource::new(None, namespace.clone(), Spec::Namespace(NamespaceSpec::default()));
+        let admitted = match self.state.resource(&settings.key()) {
+            Some(stored) => admission::resources::update(&self.state, &self.env, stored, 0)?,
+            None => admission::resources::create(&self.state, &self.env, &settings)?,
+        };
+        let mut write = Write::new(&self.state, &self.env, &self.principal, &[]);
+        native_quota::write_settings(&mut write, &namespace, admitted.transaction, Some(quota))?;
+        let transaction = write.finish().0;
+        self.commit_natively(transaction)
     }
 
     fn commit_natively(&mut self, mut transaction: Transaction) -> Result<(), ApiError> {

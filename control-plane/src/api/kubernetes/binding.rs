@@ -3,7 +3,7 @@
 use axum::body::Body;
 use axum::response::Response;
 use gantry_kube_objects::webhook::Operation;
-use gantry_kube_objects::{Json, Status};
+use gantry_kube_objects::{Json, KubeKind, Status};
 use gantry_kube_translate::workloads::pods;
 use gantry_kube_translate::{ObjectKey, Write};
 
@@ -19,7 +19,7 @@ use crate::context::current_call::Call;
 /// Binds the pod that the body names.
 pub async fn create(request: &Request, body: Body) -> Result<Response, Status> {
     let target = &request.target;
-    let mut binding = decode_body(request, body, ("v1", "Binding")).await?;
+    let mut binding = decode_body(request, body, ("v1", KubeKind::Binding.as_str())).await?;
     let key = ObjectKey::new(target.namespace.as_str(), binding.text("metadata.name"));
     if key.name.is_empty() || !(target.name.is_empty() || target.name == key.name) {
         return Err(Status::bad_request("name in URL does not match name in Binding object"));
@@ -33,7 +33,7 @@ pub async fn create(request: &Request, body: Body) -> Result<Response, Status> {
     let state = request.context.raft.state();
     if let Some(admission) = Admission::of(request, &state, Operation::Create, &key.name, is_dry_run) {
         binding.set("apiVersion", "v1");
-        binding.set("kind", "Binding");
+        binding.set("kind", KubeKind::Binding.as_str());
         binding.set("metadata.namespace", key.namespace.as_str());
         admission.admit(&mut binding).await?;
     }

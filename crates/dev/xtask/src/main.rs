@@ -48,7 +48,7 @@ commands:
             Compile RocksDB into DIR/librocksdb.a
   tidy      Check file headers, file lengths, terminology, variables, stored types, the CLI's printing, searches in
             messages, the daemons' file writes, programs, connections and lossy conversions, the tests that SECURITY.md
-            names, error types, the paths of Kubernetes fields, lookups of a replica's spec, the dependencies between crates and import cycles";
+            names, error types, the Kubernetes kinds and fields, lookups of a replica's spec, the dependencies between crates and import cycles";
 
 fn main() -> ExitCode {
     let command = std::env::args().nth(1);
@@ -89,6 +89,7 @@ fn tidy() -> Result<(), String> {
     findings.extend(writers::check(&sources));
     findings.extend(given_input::check(&sources));
     findings.extend(kubernetes_paths::check(&sources));
+    findings.extend(kubernetes_paths::check_kinds(&sources));
     findings.extend(layers::check(&sources));
     findings.extend(cycles::check(&sources));
     if findings.is_empty() {

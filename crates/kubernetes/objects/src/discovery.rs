@@ -244,7 +244,7 @@ pub(crate) fn subresource(name: &str) -> (Option<&'static str>, Option<&'static 
         "proxy" => (None, None, &["create", "delete", "get", "patch", "update"]),
         "log" => (None, None, &["get"]),
         "finalize" => (None, None, &["update"]),
-        "binding" => (None, Some("Binding"), &["create"]),
+        "binding" => (None, Some(KubeKind::Binding.as_str()), &["create"]),
         "eviction" => (Some("policy/v1"), Some("Eviction"), &["create"]),
         "token" => (Some("authentication.k8s.io/v1"), Some("TokenRequest"), &["create"]),
         "scale" => (Some("autoscaling/v1"), Some("Scale"), &["get", "patch", "update"]),

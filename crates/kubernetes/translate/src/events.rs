@@ -408,7 +408,7 @@ fn recorded_view(state: &State, subjects: &mut Subjects<'_>, event: &Event, repl
         );
     }
     View {
-        uid: uid::of_view(event.sequence, "Event"),
+        uid: uid::of_view(event.sequence, KubeKind::Event.as_str()),
         involved,
         reason,
         source,

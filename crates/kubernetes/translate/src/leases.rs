@@ -110,7 +110,7 @@ fn render(node: &Node) -> Value {
     let metadata = json!({
         "name": node.name,
         "namespace": NAMESPACE,
-        "uid": uid::of_view(node.id.0, "Lease"),
+        "uid": uid::of_view(node.id.0, KubeKind::Lease.as_str()),
         "creationTimestamp": format_time(node.joined_at.0),
         "ownerReferences": [owner],
     });

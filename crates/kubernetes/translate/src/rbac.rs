@@ -318,7 +318,7 @@ fn parse_role_ref(binding: &Value) -> Option<RoleRef> {
 fn parse_subjects(binding: &Value) -> Vec<Subject> {
     let parse = |subject: &Value| match (subject.text("kind"), subject.text("name")) {
         ("Group", name) => Subject::Group(name.to_string()),
-        ("ServiceAccount", name) => {
+        (_, name) if subject.kind() == KubeKind::ServiceAccount => {
             let own = Some(subject.text("namespace")).filter(|namespace| !namespace.is_empty());
             let namespace = own.unwrap_or(binding.text("metadata.namespace"));
             Subject::User(format!("{SERVICE_ACCOUNT_PREFIX}{namespace}:{name}"))

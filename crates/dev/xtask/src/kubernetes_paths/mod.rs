@@ -12,6 +12,7 @@
 //!
 //! Not found: a real field of another type, such as `pod.text("port")`. Tests are not checked, because they invent custom resources.
 
+mod kinds;
 mod schema;
 mod sites;
 mod tables;
@@ -69,8 +70,7 @@ fn check_code(schema: &Schema<'_>, sources: &[Source]) -> Vec<String> {
     let mut definitions = Definitions::default();
     let mut files = Vec::new();
     for source in sources.iter().filter(|source| reads_objects(source)) {
-        let production = source.text.split("\nmod tests {").next().unwrap_or_default();
-        let tokens = tokens::split(production);
+        let tokens = production_tokens(source);
         definitions.add(&source.path, &tokens);
         files.push((&source.path, tokens));
     }
@@ -82,10 +82,33 @@ fn check_code(schema: &Schema<'_>, sources: &[Source]) -> Vec<String> {
     findings
 }
 
+/// Like [`check`], for the names of kinds in the production code that can use `KubeKind`.
+pub fn check_kinds(sources: &[Source]) -> Vec<String> {
+    let definition = sources.iter().find(|source| source.path == kinds::DEFINITION);
+    let names = definition.map_or_else(Vec::new, |source| kinds::parse(&source.text));
+    if names.is_empty() {
+        return vec![format!("{}: lists no kinds", kinds::DEFINITION)];
+    }
+    let mut findings = Vec::new();
+    for source in sources.iter().filter(|source| is_production(&source.path)) {
+        if source.path.contains("/kubernetes/") || source.text.contains("gantry_kube_") {
+            findings.extend(kinds::check(&names, &source.path, &production_tokens(source)));
+        }
+    }
+    findings
+}
+
+fn production_tokens(source: &Source) -> Vec<tokens::Token<'_>> {
+    tokens::split(source.text.split("\nmod tests {").next().unwrap_or_default())
+}
+
+fn is_production(path: &str) -> bool {
+    path.ends_with(".rs") && path.contains("/src/") && !path.contains("tests") && !path.starts_with("crates/dev/")
+}
+
 /// Whether a file is production code that is about Kubernetes or imports the accessors.
 fn reads_objects(Source { path, text }: &Source) -> bool {
-    let is_production = path.contains("/src/") && !path.contains("tests") && !path.starts_with("crates/dev/");
-    if !path.ends_with(".rs") || !is_production || SKIPPED.iter().any(|(part, _)| path.contains(part)) {
+    if !is_production(path) || SKIPPED.iter().any(|(part, _)| path.contains(part)) {
         return false;
     }
     let mut imports = text.split("use gantry_kube_objects::").skip(1);

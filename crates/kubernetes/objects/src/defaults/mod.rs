@@ -108,7 +108,10 @@ fn section(name: &str, value: &mut Value) {
     if !value.is_object() {
         return;
     }
-    dependent(name, value);
+    match KubeKind::from_name(name) {
+        KubeKind::Other => dependent(name, value),
+        kind => dependent_of_kind(kind, value),
+    }
     for (path, action) in TABLE.get(name).into_iter().flatten() {
         visit(value, path, action);
     }
@@ -136,10 +139,37 @@ fn visit(value: &mut Value, path: &[Vec<&str>], action: &Action) {
     }
 }
 
-/// Applies the defaults of a section that depend on other fields.
+/// Applies the defaults of a whole object that depend on other fields.
+fn dependent_of_kind(kind: KubeKind, value: &mut Value) {
+    match kind {
+        KubeKind::Pod => pod(value),
+        KubeKind::StatefulSet if !value.has("spec.updateStrategy.type") => {
+            value.set("spec.updateStrategy.type", "RollingUpdate");
+            value.set_default("spec.updateStrategy.rollingUpdate", json!({}));
+        }
+        KubeKind::ReplicationController => {
+            copy(value, "spec.selector", "spec.template.metadata.labels");
+            copy(value, "metadata.labels", "spec.template.metadata.labels");
+        }
+        KubeKind::Job => job(value),
+        KubeKind::Secret => merge_string_data(value),
+        KubeKind::CustomResourceDefinition => crate::custom::default_definition(value),
+        KubeKind::DaemonSet if value.at("metadata.annotations").get(TEMPLATE_GENERATION).is_none() => {
+            set_key(value, "metadata.annotations", TEMPLATE_GENERATION, "0".into());
+        }
+        KubeKind::NetworkPolicy => match value.items("spec.egress") {
+            [] => value.set_default("spec.policyTypes", json!(["Ingress"])),
+            _ => value.set_default("spec.policyTypes", json!(["Ingress", "Egress"])),
+        },
+        KubeKind::Namespace => label_namespace(value),
+        KubeKind::FlowSchema => replace_zero(value, "spec.matchingPrecedence", 1000),
+        _ => {}
+    }
+}
+
+/// Like [`dependent_of_kind`], for the section of a part of an object.
 fn dependent(name: &str, value: &mut Value) {
     match name {
-        "Pod" => pod(value),
         "PodSpec" => {
             copy(value, "serviceAccountName", "serviceAccount");
             value.set_or_omit("serviceAccount", value.at("serviceAccountName").clone());
@@ -148,28 +178,8 @@ fn dependent(name: &str, value: &mut Value) {
         "Volume" if is_only_name(value) => value.set("emptyDir", json!({})),
         "ResourceList" => round_up(value),
         "RollingUpdate" if value["type"] == "RollingUpdate" => value.set_default("rollingUpdate", json!({})),
-        "StatefulSet" if !value.has("spec.updateStrategy.type") => {
-            value.set("spec.updateStrategy.type", "RollingUpdate");
-            value.set_default("spec.updateStrategy.rollingUpdate", json!({}));
-        }
-        "ReplicationController" => {
-            copy(value, "spec.selector", "spec.template.metadata.labels");
-            copy(value, "metadata.labels", "spec.template.metadata.labels");
-        }
-        "Job" => job(value),
-        "Secret" => merge_string_data(value),
-        "CustomResourceDefinition" => crate::custom::default_definition(value),
-        "DaemonSet" if value.at("metadata.annotations").get(TEMPLATE_GENERATION).is_none() => {
-            set_key(value, "metadata.annotations", TEMPLATE_GENERATION, "0".into());
-        }
         "ServiceSpec" => service(value),
         "ServicePort" => copy(value, "targetPort", "port"),
-        "NetworkPolicy" => match value.items("spec.egress") {
-            [] => value.set_default("spec.policyTypes", json!(["Ingress"])),
-            _ => value.set_default("spec.policyTypes", json!(["Ingress", "Egress"])),
-        },
-        "Namespace" => label_namespace(value),
-        "FlowSchema" => replace_zero(value, "spec.matchingPrecedence", 1000),
         "Queuing" => {
             for (field, default) in [("queues", 64), ("handSize", 8), ("queueLengthLimit", 50)] {
                 replace_zero(value, field, default);

@@ -468,14 +468,14 @@ fn storage_class(row: &Row<'_>) -> Value {
 }
 
 fn binding(row: &Row<'_>) -> Value {
-    let [users, groups, accounts] = ["User", "Group", "ServiceAccount"].map(|kind| {
+    let [users, groups, accounts] = ["User", "Group", KubeKind::ServiceAccount.as_str()].map(|kind| {
         let subjects = row
             .object
             .items("subjects")
             .iter()
             .filter(|subject| subject["kind"] == kind);
-        let names = subjects.map(|subject| match kind {
-            "ServiceAccount" => format!("{}/{}", subject.text("namespace"), subject.text("name")),
+        let names = subjects.map(|subject| match subject.kind() {
+            KubeKind::ServiceAccount => format!("{}/{}", subject.text("namespace"), subject.text("name")),
             _ => subject.text("name").to_string(),
         });
         names.collect::<Vec<_>>().join(", ")

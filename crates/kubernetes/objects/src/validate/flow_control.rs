@@ -2,6 +2,7 @@
 
 use super::field::Field;
 use crate::Json;
+use crate::kind::KubeKind;
 
 const VERBS: [&str; 9] = [
     "create",
@@ -18,29 +19,18 @@ const VERBS: [&str; 9] = [
 /// The number of bits of a flow's hash from which its queues are selected.
 const HASH_BITS: f64 = 60.0;
 
-pub(super) fn check(name: &str, field: &Field<'_>) {
+/// Checks a whole object.
+pub(super) fn check_kind(kind: KubeKind, field: &Field<'_>) {
     let is_exempt = || field.text("metadata.name") == "exempt";
-    match name {
-        "FlowSchema" => {
+    match kind {
+        KubeKind::FlowSchema => {
             let precedence = field.get("spec.matchingPrecedence");
             precedence.invalid_if(
                 *precedence == 1 && !is_exempt(),
                 "may be 1 only in the schema named exempt",
             );
         }
-        "FlowRule" => rule(field),
-        "FlowSubject" => {
-            if matches!(field.text("kind"), "User" | "Group" | "ServiceAccount") {
-                for key in ["user", "group", "serviceAccount"] {
-                    selected(&field.get(key), field.text("kind").eq_ignore_ascii_case(key));
-                }
-            }
-            let account = field.get("serviceAccount.name");
-            if !matches!(account.text(""), "" | "*") {
-                account.check("subdomain");
-            }
-        }
-        "PriorityLevelConfiguration" => {
+        KubeKind::PriorityLevelConfiguration => {
             let kind = field.get("spec.type");
             kind.invalid_if(
                 (*kind == "Exempt") != is_exempt(),
@@ -51,6 +41,25 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
                 .forbidden_if(*kind == "Limited", "must not be set if the type is Limited");
             if matches!(kind.text(""), "Exempt" | "Limited") {
                 selected(&field.get("spec.limited"), *kind == "Limited");
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Checks the part of an object that a section is about.
+pub(super) fn check(name: &str, field: &Field<'_>) {
+    match name {
+        "FlowRule" => rule(field),
+        "FlowSubject" => {
+            if matches!(field.text("kind"), "User" | "Group") || field.kind() == KubeKind::ServiceAccount {
+                for key in ["user", "group", "serviceAccount"] {
+                    selected(&field.get(key), field.text("kind").eq_ignore_ascii_case(key));
+                }
+            }
+            let account = field.get("serviceAccount.name");
+            if !matches!(account.text(""), "" | "*") {
+                account.check("subdomain");
             }
         }
         "LimitResponse" if matches!(field.text("type"), "Queue" | "Reject") => {

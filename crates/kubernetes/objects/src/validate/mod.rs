@@ -129,11 +129,13 @@ fn section(name: &str, field: &Field<'_>) {
     for (path, words) in TABLE.get(name).into_iter().flatten() {
         visit(field, path, words);
     }
+    let kind = KubeKind::from_name(name);
     match name {
         "Labels" => labels(field),
         "Annotations" => annotations(field),
         "Metadata" => metadata(field),
         "Requirement" => requirement(field),
+        _ if kind != KubeKind::Other => check_kind(kind, field),
         _ => [
             pod::check,
             placement::check,
@@ -146,6 +148,16 @@ fn section(name: &str, field: &Field<'_>) {
         .iter()
         .for_each(|check| check(name, field)),
     }
+}
+
+/// Runs the checks of a whole object that involve several fields.
+fn check_kind(kind: KubeKind, field: &Field<'_>) {
+    flow_control::check_kind(kind, field);
+    network::check_kind(kind, field);
+    other::check_kind(kind, field);
+    pod::check_kind(kind, field);
+    storage::check_kind(kind, field);
+    workloads::check_kind(kind, field);
 }
 
 fn visit(field: &Field<'_>, path: &[Vec<&str>], words: &[&str]) {

@@ -7,11 +7,13 @@ use super::field::Field;
 use crate::Json;
 use crate::defaults::is_external;
 use crate::json::is_empty;
+use crate::kind::KubeKind;
 use crate::syntax::parse_cidr;
 
-pub(super) fn check(name: &str, field: &Field<'_>) {
-    match name {
-        "Service" => {
+/// Checks a whole object.
+pub(super) fn check_kind(kind: KubeKind, field: &Field<'_>) {
+    match kind {
+        KubeKind::Service => {
             let spec = field.get("spec");
             addresses(&spec);
             // kube-apiserver allocates the addresses before it validates the rest.
@@ -24,18 +26,18 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
                 external_access(&spec);
             }
         }
-        "Endpoints" => field.each("subsets").for_each(|subset| {
+        KubeKind::Endpoints => field.each("subsets").for_each(|subset| {
             if !subset.has("addresses") && !subset.has("notReadyAddresses") {
                 subset.required("must specify `addresses` or `notReadyAddresses`");
             }
             port_names(&subset);
         }),
-        "EndpointSlice" if field.text("addressType").starts_with("IPv") => {
+        KubeKind::EndpointSlice if field.text("addressType").starts_with("IPv") => {
             let addresses = field.each("endpoints").flat_map(|endpoint| endpoint.each("addresses"));
             addresses.for_each(|address| address.check("routable"));
         }
-        "Ingress" => ingress(field),
-        "IngressClass" => {
+        KubeKind::Ingress => ingress(field),
+        KubeKind::IngressClass => {
             let scope = field.text("spec.parameters.scope");
             let namespace = field.get("spec.parameters.namespace");
             namespace.required_if(
@@ -44,10 +46,17 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
             );
             namespace.forbidden_if(scope == "Cluster", "must not be set when the scope is Cluster");
         }
-        "NetworkPolicy" => {
+        KubeKind::NetworkPolicy => {
             let types = field.get("spec.policyTypes");
             types.invalid_if(types.items("").len() > 2, "must not have more than two items");
         }
+        _ => {}
+    }
+}
+
+/// Checks the part of an object that a section is about.
+pub(super) fn check(name: &str, field: &Field<'_>) {
+    match name {
         "IngressPath" if field.has("pathType") => ingress_path(field),
         "Backend" => backend(field),
         "Peer" => peer(field),

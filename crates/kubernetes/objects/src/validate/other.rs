@@ -6,6 +6,7 @@ use serde_json::Value;
 use super::field::Field;
 use crate::Json;
 use crate::json::is_empty;
+use crate::kind::KubeKind;
 use crate::quantity::Quantity;
 use crate::syntax::is_qualified;
 
@@ -20,45 +21,55 @@ const QUOTA_RESOURCES: &str = "cpu memory ephemeral-storage requests.cpu request
 const QUOTA_SCOPES: &str =
     "Terminating NotTerminating BestEffort NotBestEffort PriorityClass CrossNamespacePodAffinity VolumeAttributesClass";
 
-pub(super) fn check(name: &str, field: &Field<'_>) {
-    match name {
-        "ConfigMap" => config_map(field),
-        "Secret" => secret(field),
-        "Node" => taints(field),
-        "Namespace" => {
+/// Checks a whole object.
+pub(super) fn check_kind(kind: KubeKind, field: &Field<'_>) {
+    match kind {
+        KubeKind::ConfigMap => config_map(field),
+        KubeKind::Secret => secret(field),
+        KubeKind::Node => taints(field),
+        KubeKind::Namespace => {
             for name in field.strings("spec.finalizers") {
                 ["qualified", "finalizer"]
                     .iter()
                     .for_each(|format| field.get("spec.finalizers").check_text(format, &name));
             }
         }
-        "PriorityClass" => priority_class(field),
-        "APIService" => api_service(field),
-        "RuntimeClass" => {
+        KubeKind::PriorityClass => priority_class(field),
+        KubeKind::APIService => api_service(field),
+        KubeKind::RuntimeClass => {
             let list = field.get("scheduling.tolerations");
             // kube-apiserver repeats the name of the list in the path.
             for toleration in list.reported_at(&list.get("tolerations")).each("") {
                 super::section("Toleration", &toleration);
             }
         }
-        "ResourceQuota" => quota(&field.get("spec")),
-        "Limit" => limit(field),
-        "Role" | "ClusterRole" => field.each("rules").for_each(|rule| policy_rule(&rule, name == "Role")),
-        "RoleBinding" | "ClusterRoleBinding" => binding(field, name == "RoleBinding"),
-        "Event" if !field.has("eventTime") => {
+        KubeKind::ResourceQuota => quota(&field.get("spec")),
+        KubeKind::Role | KubeKind::ClusterRole => field
+            .each("rules")
+            .for_each(|rule| policy_rule(&rule, kind == KubeKind::Role)),
+        KubeKind::RoleBinding | KubeKind::ClusterRoleBinding => binding(field, kind == KubeKind::RoleBinding),
+        KubeKind::Event if !field.has("eventTime") => {
             let namespace = field.get("involvedObject.namespace");
             let differs = field.text("metadata.namespace") != namespace.as_str().unwrap_or("default");
             namespace.invalid_if(differs, "does not match event.namespace");
         }
-        "NewEvent" => event(field),
-        "Webhook" => webhook(field),
-        "AdmissionRule" => admission_rule(field),
-        "ValidatingAdmissionPolicy" => {
+        KubeKind::ValidatingAdmissionPolicy => {
             for annotation in field.each("spec.auditAnnotations") {
                 let key = format!("{}/{}", field.text("metadata.name"), annotation.text("key"));
                 annotation.get("key").check_text("qualified", &key);
             }
         }
+        _ => {}
+    }
+}
+
+/// Checks the part of an object that a section is about.
+pub(super) fn check(name: &str, field: &Field<'_>) {
+    match name {
+        "Limit" => limit(field),
+        "NewEvent" => event(field),
+        "Webhook" => webhook(field),
+        "AdmissionRule" => admission_rule(field),
         "AdmissionPolicy" => admission_policy(field),
         "PolicyBinding" => {
             let actions = field.get("validationActions");
@@ -242,15 +253,20 @@ fn quota(spec: &Field<'_>) {
 
 fn limit(limit: &Field<'_>) {
     let kind = limit.text("type");
-    let is_known =
-        matches!(kind, "Pod" | "Container" | "PersistentVolumeClaim") || (kind.contains('/') && is_qualified(kind));
+    let is_known = kind == "Container"
+        || matches!(
+            KubeKind::from_name(kind),
+            KubeKind::Pod | KubeKind::PersistentVolumeClaim
+        )
+        || (kind.contains('/') && is_qualified(kind));
     limit
         .get("type")
         .invalid_if(!is_known, "must be a standard limit type or fully qualified");
     for field in ["default", "defaultRequest"] {
-        limit
-            .get(field)
-            .forbidden_if(kind == "Pod", "may not be specified when `type` is 'Pod'");
+        limit.get(field).forbidden_if(
+            kind == KubeKind::Pod.as_str(),
+            "may not be specified when `type` is 'Pod'",
+        );
     }
     // The lower and the upper bound, and which of them is reported.
     let order = [
@@ -301,7 +317,7 @@ fn binding(binding: &Field<'_>, is_namespaced: bool) {
     role.invalid_if(role.is_changed(), "cannot change roleRef");
     for subject in binding.each("subjects") {
         match subject.text("kind") {
-            "ServiceAccount" => {
+            _ if subject.kind() == KubeKind::ServiceAccount => {
                 subject.get("apiGroup").one_of(&[""]);
                 subject.get("namespace").required_if(!is_namespaced, "");
                 if !subject.text("name").is_empty() {

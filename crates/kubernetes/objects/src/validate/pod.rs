@@ -7,18 +7,24 @@ use serde_json::Value;
 use super::field::Field;
 use super::section;
 use crate::Json;
+use crate::kind::KubeKind;
 use crate::quantity::Quantity;
 
 const VARIABLE_FIELDS: &str = "metadata.name metadata.namespace metadata.uid spec.nodeName spec.serviceAccountName status.hostIP \
     status.hostIPs status.podIP status.podIPs";
 const VOLUME_FIELDS: &str = "metadata.annotations metadata.labels metadata.name metadata.namespace metadata.uid";
 
+/// Checks a whole object.
+pub(super) fn check_kind(kind: KubeKind, field: &Field<'_>) {
+    if kind == KubeKind::Pod {
+        annotations(&field.get("metadata.annotations"), &field["spec"]);
+        pod(&field.get("spec"));
+    }
+}
+
+/// Checks the part of an object that a section is about.
 pub(super) fn check(name: &str, field: &Field<'_>) {
     match name {
-        "Pod" => {
-            annotations(&field.get("metadata.annotations"), &field["spec"]);
-            pod(&field.get("spec"));
-        }
         "Template" => template(field, &[]),
         "Container" => container(field),
         "Variable" if field.has("valueFrom") => variable(field),

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::field::Field;
 use crate::Json;
 use crate::defaults::STORAGE_CLASS;
+use crate::kind::KubeKind;
 use crate::quantity::Quantity;
 
 const ACCESS_MODES: [&str; 4] = ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
@@ -12,6 +13,35 @@ const ACCESS_MODES: [&str; 4] = ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce
 const VOLUME_FIELDS: &str = "accessModes capacity claimRef mountOptions nodeAffinity persistentVolumeReclaimPolicy storageClassName \
     volumeAttributesClassName volumeMode";
 
+/// Checks a whole object.
+pub(super) fn check_kind(kind: KubeKind, field: &Field<'_>) {
+    match kind {
+        KubeKind::PersistentVolumeClaim => claim_update(field),
+        KubeKind::PersistentVolume => {
+            volume(&field.get("spec"));
+            if field.old.is_some_and(|old| old.has("spec.nodeAffinity")) {
+                field
+                    .get("spec.nodeAffinity")
+                    .reported_at(&field.get("nodeAffinity"))
+                    .immutable();
+            }
+        }
+        KubeKind::StorageClass => class(field),
+        KubeKind::CSIDriver => {
+            // kube-apiserver misspells this path.
+            let misspelled = field.get("spec.attachedRequired");
+            field.get("spec.attachRequired").reported_at(&misspelled).immutable();
+            let modes = field.get("spec.volumeLifecycleModes");
+            for mode in modes.each("") {
+                mode.reported_at(&modes).one_of(&["Ephemeral", "Persistent"]);
+            }
+        }
+        KubeKind::CSINode => node_drivers(&field.get("spec.drivers")),
+        _ => {}
+    }
+}
+
+/// Checks the part of an object that a section is about.
 pub(super) fn check(name: &str, field: &Field<'_>) {
     match name {
         "AccessModes" => {
@@ -30,27 +60,6 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
                 .reported_at(&field.get("resources"))
                 .key("storage"),
         ),
-        "PersistentVolumeClaim" => claim_update(field),
-        "PersistentVolume" => {
-            volume(&field.get("spec"));
-            if field.old.is_some_and(|old| old.has("spec.nodeAffinity")) {
-                field
-                    .get("spec.nodeAffinity")
-                    .reported_at(&field.get("nodeAffinity"))
-                    .immutable();
-            }
-        }
-        "StorageClass" => class(field),
-        "CSIDriver" => {
-            // kube-apiserver misspells this path.
-            let misspelled = field.get("spec.attachedRequired");
-            field.get("spec.attachRequired").reported_at(&misspelled).immutable();
-            let modes = field.get("spec.volumeLifecycleModes");
-            for mode in modes.each("") {
-                mode.reported_at(&modes).one_of(&["Ephemeral", "Persistent"]);
-            }
-        }
-        "CSINode" => node_drivers(&field.get("spec.drivers")),
         _ => {}
     }
 }

@@ -14,23 +14,21 @@ use crate::selector::LabelSelector;
 /// Maximum length of the name of a CronJob. Its Jobs have a suffix of 11 characters, and their names are label values.
 const CRON_JOB_NAME_MAX: usize = 52;
 
-pub(super) fn check(name: &str, field: &Field<'_>) {
-    match name {
-        "Workload" => workload(field),
-        "ReplicationController" if field.has("spec.template") => {
+/// Checks a whole object.
+pub(super) fn check_kind(kind: KubeKind, field: &Field<'_>) {
+    match kind {
+        KubeKind::ReplicationController if field.has("spec.template") => {
             let spec = field.get("spec");
             selects_template(&spec, &json!({"matchLabels": spec["selector"]}));
             long_running(&spec);
         }
-        "ReplicaSet" => has_selector(&field.get("spec")),
-        "Deployment" => deployment(&field.get("spec")),
-        "DaemonSet" => daemon_set(&field.get("spec.updateStrategy")),
-        "StatefulSet" => stateful_set(&field.get("spec")),
-        "Job" => job(field),
-        "JobSpec" => job_spec(field),
-        "FailureRule" => failure_rule(field),
-        "CronJob" => cron_job(field),
-        "HorizontalPodAutoscaler" => {
+        KubeKind::ReplicaSet => has_selector(&field.get("spec")),
+        KubeKind::Deployment => deployment(&field.get("spec")),
+        KubeKind::DaemonSet => daemon_set(&field.get("spec.updateStrategy")),
+        KubeKind::StatefulSet => stateful_set(&field.get("spec")),
+        KubeKind::Job => job(field),
+        KubeKind::CronJob => cron_job(field),
+        KubeKind::HorizontalPodAutoscaler => {
             let is_inverted = field.integer("spec.maxReplicas") < field.integer("spec.minReplicas");
             field
                 .get("spec.maxReplicas")
@@ -49,15 +47,25 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
                 .get("apiVersion")
                 .invalid_if(!has_group, "must specify an API group");
         }
-        "Metric" => metric(field),
-        "ControllerRevision" if field.has("data") && !field["data"].is_object() => {
+        KubeKind::ControllerRevision if field.has("data") && !field["data"].is_object() => {
             field.get("data").required("must be an object");
         }
-        "PodDisruptionBudget" if field.has("spec.minAvailable") && field.has("spec.maxUnavailable") => {
+        KubeKind::PodDisruptionBudget if field.has("spec.minAvailable") && field.has("spec.maxUnavailable") => {
             field
                 .get("spec")
                 .invalid("minAvailable and maxUnavailable cannot be both set");
         }
+        _ => {}
+    }
+}
+
+/// Checks the part of an object that a section is about.
+pub(super) fn check(name: &str, field: &Field<'_>) {
+    match name {
+        "Workload" => workload(field),
+        "JobSpec" => job_spec(field),
+        "FailureRule" => failure_rule(field),
+        "Metric" => metric(field),
         _ => {}
     }
 }

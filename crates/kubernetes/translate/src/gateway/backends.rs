@@ -51,7 +51,8 @@ impl<'a, 'r> Backends<'a, 'r> {
 
     fn find(&mut self, reference: &Value) -> Result<WeightedBackend, Failure> {
         let route = self.reader.subject;
-        let kind = core_kind(reference, "Service", &["Service"]).map_err(|why| Failure::new("InvalidKind", why))?;
+        let kind = core_kind(reference, KubeKind::Service, &[KubeKind::Service])
+            .map_err(|why| Failure::new("InvalidKind", why))?;
         let service = self.reader.target(reference, kind)?;
         let title = format!("Service {}/{}", service.namespace, service.name);
         let not_found = |why: &str| Failure::new("BackendNotFound", format!("{title} {why}"));

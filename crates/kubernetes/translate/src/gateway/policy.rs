@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_kube_objects::Json;
+use gantry_kube_objects::{Json, KubeKind};
 use gantry_model::Timestamp;
 use gantry_model::resource::GATEWAY_API_GROUP;
 use gantry_model::spec::{BackendTls, BackendTrust, SubjectAltName};
@@ -39,7 +39,7 @@ impl Policy {
         let mut targets = BTreeSet::new();
         let mut missing_target = None;
         for reference in policy.spec().items("targetRefs") {
-            if let Err(why) = core_kind(reference, "Service", &["Service"]) {
+            if let Err(why) = core_kind(reference, KubeKind::Service, &[KubeKind::Service]) {
                 missing_target = Some(Failure::new("Invalid", why));
                 continue;
             }

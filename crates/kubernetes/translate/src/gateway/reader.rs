@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use gantry_kube_objects::Json;
+use gantry_kube_objects::{Json, KubeKind};
 use gantry_model::limits::STRING_BYTES_MAX;
 use gantry_model::resource::{GATEWAY_API_GROUP, Isolation, Kind, LabelSelector, Resource, ResourceKey, SelectorError};
 use gantry_model::spec::SecretRef;
@@ -104,7 +104,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the object of the core group that a reference names. Fails if it is in another namespace, which does not grant that.
-    pub(super) fn target(&mut self, reference: &Value, kind: &str) -> Result<ObjectKey, Failure> {
+    pub(super) fn target(&mut self, reference: &Value, kind: KubeKind) -> Result<ObjectKey, Failure> {
         let subject = self.subject;
         let namespace = text_or(reference, "namespace", &subject.namespace);
         let name = reference.text("name");
@@ -117,8 +117,7 @@ impl<'a> Reader<'a> {
                 && from.text("kind") == subject.kind.name()
                 && from.text("namespace") == subject.namespace.as_str()
         };
-        let is_to =
-            |to: &Value| to.text("group").is_empty() && to.text("kind") == kind && text_or(to, "name", name) == name;
+        let is_to = |to: &Value| to.text("group").is_empty() && to.kind() == kind && text_or(to, "name", name) == name;
         let following = self.grants.range(Subject::new(Type::ReferenceGrant, namespace, "")..);
         let mut grants = following.take_while(|(grant, _)| grant.namespace.as_str() == namespace);
         if grants.any(|(_, spec)| spec.items("from").iter().any(is_from) && spec.items("to").iter().any(is_to)) {
@@ -134,7 +133,8 @@ impl<'a> Reader<'a> {
 
     /// Returns the secret with a certificate and its key. `reason` is that of a failure, unless the reference is not permitted.
     pub(super) fn certificate(&mut self, reference: &Value, reason: &'static str) -> Result<SecretRef, Failure> {
-        let kind = core_kind(reference, "Secret", &["Secret"]).map_err(|error| Failure::new(reason, error))?;
+        let kind =
+            core_kind(reference, KubeKind::Secret, &[KubeKind::Secret]).map_err(|error| Failure::new(reason, error))?;
         let key = self.target(reference, kind)?;
         let invalid = |why: &str| Failure::new(reason, format!("Secret {}/{} {why}", key.namespace, key.name));
         let secret = self.resource(ResourceKey::new(Kind::Secret, &key.namespace, &key.name));
@@ -164,14 +164,18 @@ impl<'a> Reader<'a> {
     }
 
     fn authority(&mut self, reference: &Value, kind_reason: &'static str, room: usize) -> Result<String, Failure> {
-        let kind = core_kind(reference, "ConfigMap", &["ConfigMap", "Secret"]);
+        let kind = core_kind(reference, KubeKind::ConfigMap, &[KubeKind::ConfigMap, KubeKind::Secret]);
         let kind = kind.map_err(|error| Failure::new(kind_reason, error))?;
         let key = self.target(reference, kind)?;
         let invalid = |why: &str| {
             let message = format!("{kind} {}/{} {why}", key.namespace, key.name);
             Failure::new("InvalidCACertificateRef", message)
         };
-        let stored_as = if kind == "Secret" { Kind::Secret } else { Kind::Config };
+        let stored_as = if kind == KubeKind::Secret {
+            Kind::Secret
+        } else {
+            Kind::Config
+        };
         let found = self.resource(ResourceKey::new(stored_as, &key.namespace, &key.name));
         let text = entry(found.ok_or_else(|| invalid("does not exist"))?, "ca.crt");
         let certificates = Validity::from_pem(text).and_then(|_| certificates_der(text));
@@ -199,23 +203,24 @@ pub(super) struct UnsupportedKind {
     name: String,
     kind: String,
     group: String,
-    supported: &'static [&'static str],
+    supported: Vec<&'static str>,
 }
 
 /// Returns the kind of a reference. Fails unless it is one of `supported` in the core group.
-pub(super) fn core_kind<'a>(
-    reference: &'a Value,
-    default: &'a str,
-    supported: &'static [&'static str],
-) -> Result<&'a str, UnsupportedKind> {
-    let kind = text_or(reference, "kind", default);
+pub(super) fn core_kind(
+    reference: &Value,
+    default: KubeKind,
+    supported: &[KubeKind],
+) -> Result<KubeKind, UnsupportedKind> {
+    let name = text_or(reference, "kind", default.as_str());
+    let kind = KubeKind::from_name(name);
     match reference.text("group") {
         "" if supported.contains(&kind) => Ok(kind),
         group => Err(UnsupportedKind {
             name: reference.text("name").to_string(),
-            kind: kind.to_string(),
+            kind: name.to_string(),
             group: group.to_string(),
-            supported,
+            supported: supported.iter().map(|kind| kind.as_str()).collect(),
         }),
     }
 }

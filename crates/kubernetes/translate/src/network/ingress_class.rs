@@ -59,8 +59,7 @@ pub(crate) static INGRESS_CLASSES: WithBuiltIns = WithBuiltIns {
 };
 
 fn default_class(state: &State, resource: &ResourceType, name: &str) -> Object {
-    let metadata =
-        json!({"name": name, "uid": uid::of_view(0, "IngressClass"), "annotations": {ANNOTATION_DEFAULT: "true"}});
+    let metadata = json!({"name": name, "uid": uid::of_view(0, KubeKind::IngressClass.as_str()), "annotations": {ANNOTATION_DEFAULT: "true"}});
     let mut object = Object::constant(state, resource, metadata);
     object.value.set("spec.controller", CONTROLLER);
     object

@@ -149,7 +149,7 @@ fn native(state: &State, resource: &ResourceType, claimant: Claimant<'_>) -> Opt
         spec.set("sessionAffinity", "ClientIP");
     }
     let mut metadata = json!({
-        "name": frontend.name.as_str(), "namespace": frontend.namespace.as_str(), "uid": uid::of_view(frontend.id.0, "Service"),
+        "name": frontend.name.as_str(), "namespace": frontend.namespace.as_str(), "uid": uid::of_view(frontend.id.0, KubeKind::Service.as_str()),
         "creationTimestamp": format_time(native.created_at.0),
     });
     metadata.set_or_omit("labels", from_string_map(&native.labels));

@@ -27,7 +27,7 @@ impl Handler for LimitRanges {
 
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
         let items = put.new.items("spec.limits").iter();
-        let of_pods = items.filter(|item| matches!(item.text("type"), "Container" | "Pod"));
+        let of_pods = items.filter(|item| ["Container", KubeKind::Pod.as_str()].contains(&item.text("type")));
         let ranges: Vec<ResourceRange> = of_pods.flat_map(resource_ranges).collect();
         let mut stored = put.new.clone();
         stored.set(FIELD_SETTINGS, serde_json::to_value(ranges).map_err(Status::internal)?);
@@ -42,7 +42,7 @@ fn resource_ranges(item: &Value) -> Vec<ResourceRange> {
         let of = |field: &str| amount(&resource, &item[field][resource.as_str()]);
         let ratio = Quantity::from_json(&item["maxLimitRequestRatio"][resource.as_str()]);
         ResourceRange {
-            is_per_replica: item.text("type") == "Pod",
+            is_per_replica: item.text("type") == KubeKind::Pod.as_str(),
             min: of("min"),
             max: of("max"),
             ratio_permille_max: ratio.and_then(|ratio| u64::try_from(ratio.milli()).ok()),
@@ -117,7 +117,7 @@ pub(crate) enum ClaimSizeError {
 /// Checks the size of a claim.
 pub(crate) fn limit_claim(state: &State, namespace: &str, claim: &Value) -> Result<(), ClaimSizeError> {
     let size = Quantity::from_json(claim.at("spec.resources.requests.storage")).unwrap_or_default();
-    for item in items(state, namespace, "PersistentVolumeClaim") {
+    for item in items(state, namespace, KubeKind::PersistentVolumeClaim.as_str()) {
         let min = Quantity::from_json(item.at("min.storage")).filter(|min| size < *min);
         let max = Quantity::from_json(item.at("max.storage")).filter(|max| size > *max);
         if let Some(min) = min {

@@ -219,9 +219,11 @@ fn charged_namespace<'a>(state: &'a State, op: &'a Op) -> Option<&'a Name> {
     }
     let written = op.object()?.as_resource()?;
     let key = written.key();
-    let generic = key.generic_type.as_ref();
-    let has_amounts =
-        generic.is_some_and(|generic| matches!(generic.kind.as_str(), "services" | "persistentvolumeclaims"));
+    let built_in = key.generic_type.as_ref().and_then(document::built_in_type);
+    let has_amounts = matches!(
+        built_in.map(ResourceType::built_in_kind),
+        Some(KubeKind::Service | KubeKind::PersistentVolumeClaim)
+    );
     let is_charged = has_amounts || key.kind == Kind::Frontend || state.get(&Key::Resource(key)).is_none();
     written.metadata.namespace.as_ref().filter(|_| is_charged)
 }

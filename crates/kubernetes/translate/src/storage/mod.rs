@@ -68,7 +68,8 @@ pub(crate) static CLASSES: WithBuiltIns = WithBuiltIns {
 
 fn default_class(state: &State, resource: &ResourceType, name: &str) -> Object {
     let annotations = json!({DEFAULT_CLASS: "true"});
-    let metadata = json!({"name": name, "uid": uid::of_view(0, "StorageClass"), "annotations": annotations});
+    let metadata =
+        json!({"name": name, "uid": uid::of_view(0, KubeKind::StorageClass.as_str()), "annotations": annotations});
     let mut object = Object::constant(state, resource, metadata);
     object.value.set("provisioner", PROVISIONER);
     object.value.set("reclaimPolicy", reclaim::DELETE);

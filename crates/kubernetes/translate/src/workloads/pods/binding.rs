@@ -106,10 +106,12 @@ fn pod_of(state: &State, key: &ObjectKey) -> Option<Value> {
 }
 
 fn target_of<'a>(key: &ObjectKey, binding: &'a Value) -> Result<&'a str, Status> {
-    let error = match (binding.text("target.kind"), binding.text("target.name")) {
-        ("" | "Node", "") => FieldError::required("target.name", ""),
-        ("" | "Node", name) => return Ok(name),
-        _ => FieldError::unsupported("target.kind", binding.at("target.kind"), &["Node", "<empty>"]),
+    let node = KubeKind::Node.as_str();
+    let is_node = ["", node].contains(&binding.text("target.kind"));
+    let error = match binding.text("target.name") {
+        "" if is_node => FieldError::required("target.name", ""),
+        name if is_node => return Ok(name),
+        _ => FieldError::unsupported("target.kind", binding.at("target.kind"), &[node, "<empty>"]),
     };
     Err(Status::invalid(
         ResourceType::named(KubeKind::Binding),

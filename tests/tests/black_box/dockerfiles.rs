@@ -364,7 +364,7 @@ fn describe_members(archive: impl Read) -> BTreeMap<String, String> {
         let content = if VOLATILE.iter().any(|part| path.starts_with(part)) {
             String::new()
         } else {
-            format!("{:x}", hasher.finalize())
+            format!("{:x}", base16ct::HexDisplay(&hasher.finalize()))
         };
         files.insert(path, format!("{about} {attributes:?} {content}"));
     }

@@ -50,7 +50,7 @@ fn encode_lineage(lineage: &Lineage) -> io::Result<Vec<u8>> {
 }
 
 fn checksum(json: &str) -> String {
-    format!("{:.16x}", Sha256::digest(json))
+    format!("{:x}", base16ct::HexDisplay(&Sha256::digest(json)[..8]))
 }
 
 fn parse_lineage(text: &[u8]) -> Option<Lineage> {

@@ -302,7 +302,9 @@ fn user_name(uid: &str) -> String {
 
 fn time_of_day(seconds: u64) -> String {
     let at = jiff::Timestamp::from_second(i64::try_from(seconds).unwrap_or(0)).unwrap_or_default();
-    at.to_zoned(jiff::tz::TimeZone::system()).strftime("%H:%M").to_string()
+    at.to_zoned_datetime(jiff::tz::TimeZone::system())
+        .strftime("%H:%M")
+        .to_string()
 }
 
 /// Formats a terminal device: `pts/3` for a pseudo-terminal, `?` for none.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use gantry_dialer::{Connector, Dialer};
 use gantry_model::Timestamp;
 use gantry_model::notification::{MessageFormat, Receiver};
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use http_body_util::Full;
 use hyper::Request;
 use rustls::{ClientConfig, RootCertStore};

@@ -2,12 +2,19 @@
 //!
 //! Out of scope: ASCII armor, SSH keys and plugins.
 
+#![expect(
+    deprecated,
+    reason = "age prefers post-quantum keys, but existing identity files have X25519 keys"
+)]
+
 use std::io::{Read, Write};
 
-pub use age::x25519::Recipient;
 use age::{DecryptError, Decryptor, Encryptor, scrypt, x25519};
 use gantry_model::object::UnlockKey;
 use gantry_model::{ApiError, ErrorCode};
+
+/// A public key, written as `age1…`.
+pub type Recipient = x25519::Recipient;
 
 /// The base-2 logarithm of scrypt's cost for a passphrase, as in `age`. It takes 256 MiB of memory.
 const WORK_FACTOR: u8 = 18;

@@ -295,11 +295,11 @@ fn check(file: &SnapshotFile) -> io::Result<u64> {
         .checked_sub(CHECKSUM_BYTES as u64)
         .ok_or_else(|| corrupt("the file is too short"))?;
     let mut reader = BufReader::with_capacity(BUFFER_BYTES, file.reader());
-    let mut hasher = Sha256::new();
+    let mut hasher = digest_io::IoWrapper(Sha256::new());
     io::copy(&mut Read::by_ref(&mut reader).take(content), &mut hasher)?;
     let mut sum = [0; CHECKSUM_BYTES];
     reader.read_exact(&mut sum)?;
-    if hasher.finalize().as_slice() == sum {
+    if hasher.0.finalize().as_slice() == sum {
         Ok(content)
     } else {
         Err(corrupt("checksum mismatch"))

@@ -131,7 +131,7 @@ pub(crate) fn stamp(at: Timestamp) -> String {
 #[must_use]
 pub fn local_time(cron: &CronSpec, at: Timestamp) -> Option<String> {
     let moment = jiff::Timestamp::from_millisecond(i64::try_from(at.0).ok()?).ok()?;
-    let zoned = moment.to_zoned(time_zone(&cron.time_zone)?);
+    let zoned = moment.to_zoned_datetime(time_zone(&cron.time_zone)?);
     Some(zoned.strftime("%Y-%m-%d %H:%M %Z").to_string())
 }
 

@@ -63,9 +63,11 @@ impl Contents {
     fn path(&self, digest: Digest) -> PathBuf {
         match &self.namespace {
             // An extension would mark the file as incomplete, and a name can contain a dot.
-            Some(namespace) => self
-                .dir
-                .join(format!("{}-{:x}", digest.hex(), Sha256::digest(namespace.as_str()))),
+            Some(namespace) => self.dir.join(format!(
+                "{}-{:x}",
+                digest.hex(),
+                base16ct::HexDisplay(&Sha256::digest(namespace.as_str()))
+            )),
             None => self.dir.join(digest.hex()),
         }
     }

@@ -133,17 +133,17 @@ impl Blobs {
 
 /// Hashes the paths in a layer directory, and the content of its regular files.
 pub(crate) fn content_digest(directory: &Path) -> std::io::Result<Digest> {
-    let mut hasher = Sha256::new();
+    let mut hasher = digest_io::IoWrapper(Sha256::new());
     walk(fs::File::open(directory)?, |entry| -> std::io::Result<()> {
-        hasher.update(entry.path.as_os_str().as_bytes());
-        hasher.update([0]);
+        hasher.0.update(entry.path.as_os_str().as_bytes());
+        hasher.0.update([0]);
         if file_type(entry.status) == SFlag::S_IFREG {
             let file = Resolve::NoSymlinks.open_regular(entry.parent, Path::new(entry.name))?;
             std::io::copy(&mut fs::File::from(file), &mut hasher)?;
         }
         Ok(())
     })?;
-    Ok(Digest::from_bytes(hasher.finalize().into()))
+    Ok(Digest::from_bytes(hasher.0.finalize().into()))
 }
 
 /// Counts the entries and bytes of a layer directory, for comparison with its record.

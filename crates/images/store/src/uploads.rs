@@ -166,10 +166,14 @@ impl Store {
             io::ErrorKind::NotFound => unknown(id),
             _ => ImageError::io("open", &path)(error),
         })?;
-        let mut hasher = Sha256::new();
+        let mut hasher = digest_io::IoWrapper(Sha256::new());
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, &file);
         let size = io::copy(&mut reader, &mut hasher).map_err(ImageError::io("read", &path))?;
-        let upload = Arc::new(Mutex::new(Upload { file, hasher, size }));
+        let upload = Arc::new(Mutex::new(Upload {
+            file,
+            hasher: hasher.0,
+            size,
+        }));
         uploads.insert(id, Arc::clone(&upload));
         Ok(upload)
     }

@@ -290,7 +290,7 @@ fn shared_chain(table: &mut impl Table, rules: Vec<String>) -> String {
 
 /// Returns 128 bits of a cryptographic hash, so that no namespace can give its own rules the name of another's.
 pub(crate) fn fingerprint(lines: &[String]) -> String {
-    let mut text = format!("{:x}", Sha256::digest(lines.join("\n")));
+    let mut text = format!("{:x}", base16ct::HexDisplay(&Sha256::digest(lines.join("\n"))));
     text.truncate(32);
     text
 }

@@ -17,12 +17,7 @@ pub const FDS_MAX: usize = 64;
 /// # Errors
 /// `EAGAIN` if no connection is pending.
 pub fn accept(listener: impl AsFd) -> Result<OwnedFd> {
-    let raw = nix::sys::socket::accept4(
-        listener.as_fd().as_raw_fd(),
-        SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK,
-    )?;
-    // SAFETY: the kernel just created this descriptor, so it has no other owner.
-    Ok(unsafe { OwnedFd::from_raw_fd(raw) })
+    nix::sys::socket::accept4(listener, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK)
 }
 
 /// Returns the time since the last packet from the peer of a TCP socket, or `None` if it has acknowledged everything that was sent
@@ -48,10 +43,9 @@ pub fn unacknowledged_silence(socket: impl AsFd) -> Result<Option<Duration>> {
 /// Any error from the kernel.
 pub fn accept_blocking(listener: impl AsFd) -> Result<OwnedFd> {
     loop {
-        match nix::sys::socket::accept4(listener.as_fd().as_raw_fd(), SockFlag::SOCK_CLOEXEC) {
+        match nix::sys::socket::accept4(&listener, SockFlag::SOCK_CLOEXEC) {
             Err(nix::errno::Errno::EINTR) => {}
-            // SAFETY: the kernel just created this descriptor, so it has no other owner.
-            result => return result.map(|raw| unsafe { OwnedFd::from_raw_fd(raw) }),
+            result => return result,
         }
     }
 }

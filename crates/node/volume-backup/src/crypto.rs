@@ -146,7 +146,7 @@ impl KeyFile {
             && memory_bytes <= SCRYPT_MEMORY_BYTES_MAX
             && memory_bytes * u128::from(self.p) <= SCRYPT_WORK_BYTES_MAX;
         let log_n = valid.then(|| self.n.ilog2())?.try_into().ok()?;
-        let parameters = scrypt::Params::new(log_n, self.r, self.p, 64).ok()?;
+        let parameters = scrypt::Params::new(log_n, self.r, self.p).ok()?;
         let salt = BASE64.decode(self.salt.as_bytes()).ok()?;
         let mut key = [0; 64];
         scrypt::scrypt(password.as_bytes(), &salt, &parameters, &mut key).ok()?;

@@ -236,9 +236,9 @@ impl Files {
             range = self.decompress(&range)?;
         }
         if !self.is_archive(&range)? {
-            let mut hasher = Sha256::new();
+            let mut hasher = digest_io::IoWrapper(Sha256::new());
             io::copy(&mut self.reader(&range), &mut hasher).map_err(io_error)?;
-            return self.insert(dockerfile, 0o644, 0, Node::File(hasher, vec![range]));
+            return self.insert(dockerfile, 0o644, 0, Node::File(hasher.0, vec![range]));
         }
         let mut tar = TarReader::new(self.reader(&range), Limits::UNLIMITED);
         let mut buffer = vec![0; CHUNK_BYTES];

@@ -169,7 +169,7 @@ async fn identify(client: &Client, given: Option<&str>, info: &EngineInfo) -> Re
 
 /// Writes a context into the docker CLI's store, which names its directories after the digest of the name.
 fn save(store: &Path, name: &str, target: &Target) -> Result<(), ApiError> {
-    let id = format!("{:x}", Sha256::digest(name));
+    let id = format!("{:x}", base16ct::HexDisplay(&Sha256::digest(name)));
     let dir = store.join("meta").join(&id);
     let path = dir.join("meta.json");
     let is_own =
@@ -228,7 +228,7 @@ mod tests {
             host: "tcp://10.0.0.1:7600".to_string(),
             tls_dir: tls_dir.map(PathBuf::from),
         };
-        let id = format!("{:x}", Sha256::digest("prod"));
+        let id = format!("{:x}", base16ct::HexDisplay(&Sha256::digest("prod")));
         let key = store.path().join(format!("tls/{id}/docker/key.pem"));
         save(store.path(), "prod", &target(Some("/context"))).unwrap();
         assert_eq!(fs::read_link(&key).unwrap(), Path::new("/context/key.pem"));

@@ -36,7 +36,7 @@ pub fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp, ValueError> {
     // A time without a zone is local time.
     let local = || {
         text.parse::<jiff::civil::DateTime>()?
-            .to_zoned(jiff::tz::TimeZone::system())
+            .to_zoned_datetime(jiff::tz::TimeZone::system())
     };
     let time = text
         .parse::<jiff::Timestamp>()

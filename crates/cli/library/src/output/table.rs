@@ -125,7 +125,7 @@ impl Table {
 pub fn columns(lines: impl Iterator<Item = Vec<String>>) -> String {
     let mut drawn = Drawn::new();
     drawn
-        .load_preset(NOTHING)
+        .load_style(NOTHING)
         .set_content_arrangement(ContentArrangement::Disabled);
     for line in lines {
         drawn.add_row(line.iter().map(|cell| escape::controls(cell)).collect::<Vec<_>>());

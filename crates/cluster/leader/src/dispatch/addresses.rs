@@ -101,7 +101,7 @@ fn heartbeat_key(state: &State) -> String {
     let digest = Sha256::new()
         .chain_update("floating address heartbeats")
         .chain_update(secret);
-    format!("{:x}", digest.finalize())
+    format!("{:x}", base16ct::HexDisplay(&digest.finalize()))
 }
 
 /// Returns the frontends whose parts a change may alter.

@@ -6,7 +6,7 @@
 use std::net::Ipv4Addr;
 
 use gantry_model::NodeId;
-use hmac::{Hmac, Mac as _};
+use hmac::{Hmac, KeyInit, Mac as _};
 use sha2::Sha256;
 
 /// An Ethernet address.

@@ -267,7 +267,7 @@ fn definition(id: &str) -> pb::Definition {
         ..pb::Op::default()
     };
     let source = source.encode_to_vec();
-    let digest = format!("sha256:{:x}", Sha256::digest(&source));
+    let digest = format!("sha256:{:x}", base16ct::HexDisplay(&Sha256::digest(&source)));
     let terminal = pb::Op {
         inputs: vec![pb::Input {
             digest: digest.clone(),

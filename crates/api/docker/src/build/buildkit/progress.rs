@@ -47,7 +47,10 @@ impl Progress {
         self.steps.entry(id).or_insert_with(|| {
             // A client merges the vertices of its builds by digest.
             let vertex = Vertex {
-                digest: format!("sha256:{:x}", Sha256::digest(format!("{}/{id}", self.build))),
+                digest: format!(
+                    "sha256:{:x}",
+                    base16ct::HexDisplay(&Sha256::digest(format!("{}/{id}", self.build)))
+                ),
                 ..Vertex::default()
             };
             (vertex, BTreeMap::new())

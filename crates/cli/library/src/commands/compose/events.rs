@@ -82,7 +82,7 @@ impl Printer<'_> {
         } else {
             let time = jiff::Timestamp::from_millisecond(i64::try_from(change.at.0).unwrap_or(0)).unwrap_or_default();
             let time = time
-                .to_zoned(jiff::tz::TimeZone::system())
+                .to_zoned_datetime(jiff::tz::TimeZone::system())
                 .strftime("%Y-%m-%d %H:%M:%S%.6f")
                 .to_string();
             let attributes: Vec<String> = attributes.iter().map(|(key, value)| format!("{key}={value}")).collect();

@@ -331,9 +331,9 @@ fn error_chunk(digest: &str, error: String) -> FileChunk {
 fn open_listed(path: &Path, digest: &str, has_output: &AtomicBool) -> io::Result<File> {
     let mut file = File::open(path)?;
     if has_output.load(Ordering::SeqCst) {
-        let mut hasher = Sha256::new();
+        let mut hasher = digest_io::IoWrapper(Sha256::new());
         io::copy(&mut file, &mut hasher)?;
-        if Digest::from_bytes(hasher.finalize().into()).to_string() != digest {
+        if Digest::from_bytes(hasher.0.finalize().into()).to_string() != digest {
             return Err(io::Error::other("it has changed since the build began"));
         }
         file.rewind()?;

@@ -9,7 +9,6 @@ use gantry_model::assignment::{
 };
 use gantry_model::object::{ClusterRecord, LABEL_INGRESS, Node, Replica, StopCause, Suspension};
 use gantry_model::phase::Desired;
-use gantry_model::spec::ServiceSpec;
 use gantry_model::{ByteSize, DurationMs, Name, NodeId, ReplicaId};
 use gantry_reconcile::keeps_writable_layers;
 use gantry_state::{Change, Object, State};
@@ -243,7 +242,7 @@ fn pod_assignment(state: &State, node: &Node, replica: &Replica) -> Arc<PodAssig
 
 /// Returns the desired state that a replica's node receives. One that has ended is at least stopped: a node whose disk was rolled back
 /// would otherwise run it again, beside its successor.
-pub(super) fn assigned_state(replica: &Replica) -> Desired {
+pub fn assigned_state(replica: &Replica) -> Desired {
     match replica.observed.phase.is_terminal() {
         true => replica.desired.max(Desired::Stop),
         false => replica.desired,

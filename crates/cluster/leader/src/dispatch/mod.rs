@@ -29,6 +29,7 @@ mod targets;
 pub use acks::Acknowledgements;
 pub(crate) use assignment_cache::SharedAssignments;
 pub use assignment_cache::common_assignment;
+pub use assignments::assigned_state;
 pub use cache::Cache;
 pub use endpoint_status::EndpointStatus;
 pub use ingress::{

@@ -111,7 +111,7 @@ impl Container {
             user: format!("{}/{}", replica.namespace, replica.service_name),
             volumes: volumes.collect(),
             is_leased: revision.is_some_and(|revision| revision.spec.is_leased()),
-            desired: replica.desired,
+            desired: gantry_leader::dispatch::assigned_state(replica),
             phase: Phase::Assigned,
             // A recovered cluster may assign a replica that its node has run and removed.
             started_at: (replica.observed.phase >= Phase::Running).then_some(replica.created_at),

@@ -15,7 +15,7 @@ use gantry_state::{Key, Object, Op, Precondition, State};
 
 use crate::builder::PlanBuilder;
 use crate::calendar::{latest_run, next_run, stamp};
-use crate::resource_quotas::replica_quotas;
+use crate::resource_quotas::{check_further_demand, replica_quotas};
 
 /// Length of the timestamp suffix of a run's name, including the dash.
 const STAMP_LENGTH: usize = 13;
@@ -73,7 +73,12 @@ fn handle_due_run(builder: &mut PlanBuilder<'_>, cron: &CronSpec, due: Timestamp
         return;
     }
     let cluster_counts = builder.view.state.counts();
-    if cluster_counts.replicas_for(builder.service.spec.mode) > cluster_counts.replicas_available() {
+    let wanted = cluster_counts.replicas_for(builder.service.spec.mode);
+    if let Err(refusal) = check_further_demand(builder.view.state, &builder.service.namespace, wanted) {
+        report_skipped(builder, due, EventKind::RunSkipped, refusal.to_string());
+        return;
+    }
+    if wanted > cluster_counts.replicas_available() {
         let reason = format!("the cluster would exceed its limit of {CLUSTER_REPLICAS_MAX} replicas");
         report_skipped(builder, due, EventKind::RunSkipped, reason);
         return;

@@ -131,8 +131,8 @@ pub use peak_usage::{live_specs, replicas_max};
 pub use plan::{Acks, HISTORY_PER_SLOT, NoAcks, ServicePlan, View, WatchStatus};
 pub use quota_usage::quota_usage;
 pub use resource_quotas::{
-    Refusal, check_account, check_countable, check_stopping, is_limit, is_quota, limit_ranges, lock_quota, quota_room,
-    resource_quotas, starts_replicas,
+    Refusal, check_account, check_countable, check_demand, check_stopping, is_limit, is_quota, limit_ranges,
+    lock_quota, quota_room, resource_quotas, starts_replicas,
 };
 pub use retry::{Retry, completed, retry};
 pub use revisions::runnable_revisions;

@@ -82,6 +82,15 @@ pub fn replicas_max(state: &State, service: &Service) -> u64 {
     u64::from(desired).max(autoscale_max(&service.spec))
 }
 
+/// Returns the most that the service can take of the cluster's limit on replicas without another write, whether it gets them or not.
+pub(crate) fn peak_demand(state: &State, service: &Service) -> u64 {
+    let desired = state.counts().replicas_for(service.spec.mode);
+    live_specs(state, service)
+        .into_iter()
+        .map(autoscale_max)
+        .fold(desired, u64::max)
+}
+
 /// Returns the largest number of replicas that the autoscaler may choose, or 0 without one.
 fn autoscale_max(spec: &ServiceSpec) -> u64 {
     let maximums = spec.autoscale.iter().flat_map(|autoscale| {

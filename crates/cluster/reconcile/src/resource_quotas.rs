@@ -7,12 +7,13 @@
 use std::fmt;
 
 use gantry_model::Name;
+use gantry_model::limits::APPLICATION_REPLICAS_MAX;
 use gantry_model::object::Service;
 use gantry_model::resource::{GenericType, Kind, Measure, ReplicaQuota, Resource, ResourceKey, ResourceRange, Spec};
 use gantry_model::spec::ServiceSpec;
 use gantry_state::{Key, Op, Precondition, State};
 
-use crate::peak_usage::{peak_total, replicas_max};
+use crate::peak_usage::{peak_demand, peak_total, replicas_max};
 use crate::quota_usage::{Accounting, quota_usage, stopping_usage};
 
 const QUOTAS: &str = "resourcequotas";
@@ -24,6 +25,8 @@ const ACCOUNTS: &str = "serviceaccounts";
 pub(crate) struct Allowance<'a> {
     ranges: Vec<ResourceRange>,
     quotas: Vec<Account<'a>>,
+    /// The result of [`check_stopping`]. An editor can make the replicas of any service such stopping ones.
+    stopping: Result<(), Refusal>,
 }
 
 /// A quota with its totals.
@@ -62,6 +65,7 @@ impl<'a> Allowance<'a> {
         Self {
             ranges: limit_ranges(state, namespace),
             quotas: accounts.collect(),
+            stopping: check_stopping(state, namespace),
         }
     }
 
@@ -90,7 +94,7 @@ impl<'a> Allowance<'a> {
                 }
             }
         }
-        Ok(())
+        self.stopping.clone()
     }
 
     /// Counts one more replica of a spec.
@@ -273,6 +277,35 @@ pub fn check_stopping(state: &State, namespace: &Name) -> Result<(), Refusal> {
         }
     }
     Ok(())
+}
+
+/// Checks that a namespace whose replicas are limited does not come to want far more than it gets. A quota lets a Deployment want any
+/// number, but those count toward the cluster's limit, which all namespaces share.
+///
+/// # Errors
+/// Names the quota.
+pub fn check_demand(before: &State, after: &State, written: &Service) -> Result<(), Refusal> {
+    let known = before.service(written.id).map_or(0, |known| peak_demand(before, known));
+    if peak_demand(after, written) <= known {
+        return Ok(());
+    }
+    check_further_demand(after, &written.namespace, 0)
+}
+
+/// Like [`check_demand`], for `added` replicas that the state does not have yet.
+pub(crate) fn check_further_demand(state: &State, namespace: &Name, added: u64) -> Result<(), Refusal> {
+    let Some((stored, _)) = replica_quotas(state, namespace).find(|(_, quota)| !quota.hard.is_empty()) else {
+        return Ok(());
+    };
+    let demands = state.services_in(namespace).map(|service| peak_demand(state, service));
+    let total = demands.fold(added, u64::saturating_add);
+    if total <= APPLICATION_REPLICAS_MAX {
+        return Ok(());
+    }
+    Err(Refusal::NoRoom(format!(
+        "exceeded quota: {}: the workloads would want {total} replicas, above the limit of {APPLICATION_REPLICAS_MAX} for a namespace with a quota",
+        stored.metadata.name
+    )))
 }
 
 /// Returns what the replicas of a namespace leave of a total; `None` if no quota limits it for all of them.

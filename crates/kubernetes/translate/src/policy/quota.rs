@@ -14,7 +14,8 @@ use gantry_model::object::Service;
 use gantry_model::resource::{FIELD_SETTINGS, Kind};
 use gantry_model::{ApiError, Cause, ErrorCode, Name};
 use gantry_reconcile::{
-    Refusal, check_countable, check_stopping, limit_ranges, lock_quota, replicas_max, resource_quotas, starts_replicas,
+    Refusal, check_countable, check_demand, check_stopping, limit_ranges, lock_quota, replicas_max, resource_quotas,
+    starts_replicas,
 };
 use gantry_state::{Change, Key, Object as Record, Op, Outcome, State, Table, Transaction};
 use serde_json::{Value, json};
@@ -175,6 +176,9 @@ fn check_services(before: &State, after: &State, ops: &[Op]) -> Result<(), ApiEr
     // A transaction can store a service twice, and the last write wins.
     for service in ops.iter().filter_map(|op| after.service(op.service()?.id)) {
         check_countable(before, after, service).map_err(|refusal| uncountable(service, &refusal))?;
+        check_demand(before, after, service).map_err(|refusal| {
+            ApiError::exhausted(service.object(), refusal.to_string()).hint("scale down or delete other workloads")
+        })?;
         if starts_replicas(before, after, service) {
             starting.insert(&service.namespace);
         }

@@ -158,3 +158,18 @@ fn an_isolated_build_gets_what_the_strictest_quota_without_scopes_leaves() {
     let limits = builds::admit(cluster.state(), &namespace(), node).unwrap();
     assert_eq!((limits.cpu, limits.memory), (Some(MilliCpu(1500)), None));
 }
+
+#[test]
+fn stopping_replicas_over_the_quota_also_hold_back_a_deployment() {
+    let mut cluster = Cluster::new();
+    cluster.apply_natively("old", None).unwrap();
+    cluster.scale_natively("old", 3).unwrap();
+    cluster.set_native_quota(replicas(2)).unwrap();
+    cluster.delay_stops(true);
+    cluster.scale_natively("old", 0).unwrap();
+    cluster.scale("Deployment/web", 1);
+    assert_eq!(cluster.get(QUOTA)["status"]["used"], json!({"pods": "0"}));
+    cluster.delay_stops(false);
+    cluster.wait(60);
+    assert_eq!(cluster.get(QUOTA)["status"]["used"], json!({"pods": "1"}));
+}

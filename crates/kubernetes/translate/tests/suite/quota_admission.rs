@@ -254,3 +254,14 @@ fn quota_covers_the_revision_that_an_update_replaces() {
         .write("web", &sized(4, 16))
         .expect("the rollback has completed");
 }
+
+#[test]
+fn replicas_that_a_quota_refuses_do_not_use_up_the_limit_of_the_cluster() {
+    let mut namespace = Namespace::limited("pods: 1");
+    let mut spec = scaled(100_000);
+    spec.behavior.semantics = Semantics::Kubernetes;
+    spec.behavior.limits_bind_replicas = true;
+    namespace.write("a", &spec).expect("it gets the replica that fits");
+    namespace.write("b", &spec).expect("it gets no replica");
+    assert_exhausted(namespace.write("c", &spec), "would want 300000 replicas");
+}

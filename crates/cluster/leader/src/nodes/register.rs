@@ -115,15 +115,23 @@ impl<'a> Registration<'a> {
         }
     }
 
-    /// Names are unique ignoring case, because constraints compare them that way.
+    /// Names are unique ignoring case, because constraints compare them that way. Nor is a name the ID of another node, because
+    /// clients select a node by either.
     fn check_name(&self, name: &str) -> Result<(), ApiError> {
-        if !is_valid_name(name) {
-            let reason = format!("expected 1 to {NAME_BYTES_MAX} bytes without spaces or control characters");
+        // Hints have the name in commands that an admin pastes into a shell.
+        let is_plain = name
+            .chars()
+            .all(|character| character.is_alphanumeric() || "._-".contains(character));
+        if !is_valid_name(name) || !is_plain || name.starts_with('-') {
+            let reason = format!(
+                "expected 1 to {NAME_BYTES_MAX} bytes of letters, digits, '.', '_' and '-', without a leading '-'"
+            );
             return Err(ApiError::invalid("node name", reason).hint("start the agent with another --name"));
         }
         let stored = self.state.nodes().map(|node| (node.name.as_str(), node.id));
         let mut taken = stored.chain(self.names.iter().map(|(name, id)| (*name, *id)));
-        let Some((_, other)) = taken.find(|(taken, _)| taken.eq_ignore_ascii_case(name)) else {
+        let as_id = name.parse().ok();
+        let Some((_, other)) = taken.find(|(taken, id)| taken.eq_ignore_ascii_case(name) || Some(*id) == as_id) else {
             return Ok(());
         };
         let reason = format!("the name is already used by node {other}");
@@ -473,6 +481,16 @@ mod tests {
         assert_eq!(refused.code, ErrorCode::Denied);
         state.apply(state.revision() + 1, 1, &before);
         assert_eq!(state.node(node.id), None, "an earlier transaction is rejected too");
+    }
+
+    #[test]
+    fn a_name_is_neither_the_id_of_another_node_nor_shell_syntax() {
+        let mut state = state();
+        registered(&mut state, &node_info(1, "a"));
+        for name in [NodeId(1).to_string().as_str(), "a;b", "$a", "--force"] {
+            assert!(register(&state, Timestamp(2), &node_info(2, name)).is_err(), "{name}");
+        }
+        registered(&mut state, &node_info(2, "Web_1.eu-west"));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_leader::{MetricSample, Report, record_once, report};
+use gantry_leader::{MetricSample, Report, concealed_message, record_once, report};
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::spec::Usage;
@@ -62,7 +62,8 @@ fn warning(state: &State, node: NodeId, warning: &ReplicaWarning) -> Option<Op> 
     if replica.node != Some(node) || replica.observed.sequence > warning.sequence {
         return None;
     }
-    let message = truncate(&warning.message, MESSAGE_BYTES_MAX).to_string();
+    let spec = state.effective_spec(replica)?;
+    let message = truncate(&concealed_message(&spec, &warning.message), MESSAGE_BYTES_MAX).to_string();
     let kind = Some(EventKind::from(warning.kind.as_str())).filter(|kind| WARNING_KINDS.contains(kind));
     record_once(
         state,

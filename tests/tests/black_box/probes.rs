@@ -170,3 +170,19 @@ fn hooks_run_in_order_and_a_shared_volume_lasts_as_long_as_its_replica() {
     );
     assert_eq!(shell(cluster, "reader", "ls /in"), "user");
 }
+
+#[test]
+fn the_event_of_a_failed_hook_has_no_value_from_the_env_file() {
+    let cluster = &start(HOOKED);
+    let manifest = "services: {api: {image: 'busybox:v1', command: [sleep, '1000'], stop_grace_period: 2s, \
+                    pre_stop: [{command: ['${PROGRAM}']}]}}";
+    cluster.lab.write("h1", "hidden/.env", "PROGRAM=Canary-0123456789\n");
+    let path = cluster.lab.write("h1", "hidden/compose.yaml", manifest);
+    let _ = cluster.gantry(&["apply", "-f", &path, "--wait"]).ok();
+    let _ = cluster.gantry(&["service", "restart", "hidden/api", "--wait"]).ok();
+    let events = until("the hook has failed", || {
+        let events = cluster.gantry(&["events", "-n", "hidden"]).ok();
+        events.contains("hook").then(|| events.clone()).ok_or(events)
+    });
+    assert!(!events.contains("Canary"), "{events}");
+}

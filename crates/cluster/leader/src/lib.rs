@@ -35,7 +35,9 @@ mod writes;
 pub use clocks::Clocks;
 pub use controller::{Controller, OutcomeUnknown, TermStatus, VolatileState};
 pub use moves::suspend_volumes;
-pub use nodes::{Leases, NodeInfo, Report, Withdrawal, duplicate, is_valid_name, register, register_all, report};
+pub use nodes::{
+    Leases, NodeInfo, Report, Withdrawal, concealed_message, duplicate, is_valid_name, register, register_all, report,
+};
 pub use session::{Session, SessionUpdate};
 pub use tasks::autoscale::{AUTOSCALE_INTERVAL, MetricSample};
 pub use tasks::tunnel_keys::rotate_tunnels;

@@ -59,6 +59,17 @@ pub(super) fn conceal(spec: &ServiceSpec, observed: &mut Observed) {
     }
 }
 
+/// Returns another message about a replica, such as a warning, without the confidential texts of its spec.
+#[must_use]
+pub fn concealed_message(spec: &ServiceSpec, message: &str) -> Text {
+    let mut observed = Observed {
+        message: message.into(),
+        ..Observed::default()
+    };
+    conceal(spec, &mut observed);
+    observed.message
+}
+
 fn is_ordinary(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_lowercase()) || text.bytes().all(|byte| byte.is_ascii_digit())
 }

@@ -10,6 +10,7 @@ mod report;
 mod static_addresses;
 mod withdrawal;
 
+pub use confidential::concealed_message;
 pub use info::{NodeInfo, is_valid_name};
 pub use lease::Leases;
 pub use register::{register, register_all};

@@ -108,6 +108,9 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
         Some(_) | None => {}
     }
     let status = state.status_of(service.id);
+    if let Some(refused) = status.and_then(|status| status.condition(ConditionKind::CreationRefused)) {
+        diagnosis.reasons.push(refused.message.as_str().to_string());
+    }
     if let Some(degraded) = status.and_then(|status| status.condition(ConditionKind::Degraded)) {
         // The server adds the conflicts of ports, with all their nodes.
         let finding = match degraded.reason {

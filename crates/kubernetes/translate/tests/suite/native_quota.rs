@@ -40,6 +40,13 @@ fn the_workloads_of_both_apis_share_a_native_quota() {
         condition(&cluster.get("Deployment/web"), "ReplicaFailure"),
         "True FailedCreate"
     );
+    let web = cluster
+        .state()
+        .service_named(&namespace(), &Name::new("web").unwrap())
+        .unwrap()
+        .id;
+    let diagnosis = gantry_reconcile::explain(cluster.state(), gantry_reconcile::Target::Service(web)).unwrap();
+    assert!(diagnosis.reasons.concat().contains("exceeded quota"), "{diagnosis:?}");
     assert_refused(cluster.try_apply("Pod/a", "{}"), 403, "exceeded quota: gantry");
     assert_eq!(cluster.scale_natively("db", 2).unwrap_err().code, ErrorCode::Exhausted);
     cluster.set_native_quota(Quota::default()).unwrap();

@@ -65,7 +65,7 @@ impl Checker {
         let ignores_evictions = rules.iter().any(|rule| rule.text("action") == "Ignore");
         let mut failures = 0;
         for pod in self.state.replicas_of(service.id) {
-            let is_spared = pod.observed.phase == Phase::Completed || pod.desired_reason.is(StopCause::JobEnded);
+            let is_spared = self.was_seen_to_complete(pod) || pod.desired_reason.is(StopCause::JobEnded);
             let is_ignored =
                 ignores_evictions && pod.desired_reason.is(StopCause::Evicted) && pod.observed.phase == Phase::Stopped;
             failures += u64::from(!pod.is_active() && !is_spared && !is_ignored);
@@ -77,6 +77,13 @@ impl Checker {
             );
             self.violation(now, "job-failures", message);
         }
+    }
+
+    /// A terminating pod counts as failed. If it completes in the entry that ends its Job, that report came after the decision.
+    fn was_seen_to_complete(&self, pod: &Replica) -> bool {
+        let before = self.before.replica(pod.id);
+        let was_terminating = before.is_some_and(|pod| !pod.is_active() && !pod.observed.phase.is_terminal());
+        pod.observed.phase == Phase::Completed && !was_terminating
     }
 
     pub(super) fn job_pod_changed(&mut self, replica: &Replica) {

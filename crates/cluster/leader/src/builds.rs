@@ -63,7 +63,8 @@ pub fn admit(state: &State, namespace: &Name, node: &Node) -> Result<BuildLimits
     }
     limits.isolation.clone_from(&settings.isolation);
     limits.cpu = quota_room(state, namespace, &Measure::cpu_limits()).map(MilliCpu);
-    limits.memory = quota_room(state, namespace, &Measure::memory_limits()).map(ByteSize);
+    let memory_rooms = Measure::all_memory_limits().map(|measure| quota_room(state, namespace, &measure));
+    limits.memory = memory_rooms.into_iter().flatten().min().map(ByteSize);
     let exhausted = if limits.memory.is_some_and(|left| left < MEMORY_MIN) {
         "memory"
     } else if limits.cpu.is_some_and(|left| left < CPU_MIN) {

@@ -18,12 +18,13 @@ pub(super) fn diagnose(state: &State, count: usize) -> Vec<IsolationDiagnosis> {
 }
 
 fn of(state: &State, namespace: &Name, isolation: &Isolation) -> IsolationDiagnosis {
-    let measures = [Measure::cpu_limits(), Measure::memory_limits()];
+    let limits_cpu = quota_room(state, namespace, &Measure::cpu_limits()).is_some();
+    let limits_memory = Measure::all_memory_limits()
+        .iter()
+        .any(|measure| quota_room(state, namespace, measure).is_some());
     let mut diagnosis = IsolationDiagnosis {
         namespace: namespace.to_string(),
-        has_quota: measures
-            .iter()
-            .all(|measure| quota_room(state, namespace, measure).is_some()),
+        has_quota: limits_cpu && limits_memory,
         revoked_nodes: revoked_nodes(state, namespace, isolation),
         ..IsolationDiagnosis::default()
     };

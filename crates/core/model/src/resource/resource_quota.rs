@@ -27,6 +27,8 @@ pub enum Measure {
     CountWithEnded,
     /// Their requests or limits of the resource with this name.
     Compute(Setting, String),
+    /// Their limits of memory and what their projected volumes can reach, which Kubernetes does not count.
+    MemoryWithProjected,
 }
 
 /// A condition on a replica.
@@ -90,12 +92,20 @@ impl Measure {
         Self::Compute(Setting::Limit, MEMORY.to_string())
     }
 
+    /// Returns the totals that `limits.memory` can stand for, depending on the quota.
+    #[must_use]
+    pub fn all_memory_limits() -> [Self; 2] {
+        [Self::memory_limits(), Self::MemoryWithProjected]
+    }
+
     /// Returns what one replica adds to the total.
     #[must_use]
     pub fn of(&self, spec: &ServiceSpec) -> u64 {
         let template = &spec.template;
-        let Self::Compute(setting, resource) = self else {
-            return 1;
+        let (setting, resource) = match self {
+            Self::Count | Self::CountWithEnded => return 1,
+            Self::MemoryWithProjected => return Self::memory_with_projected(spec),
+            Self::Compute(setting, resource) => (setting, resource),
         };
         let mut containers = setting.of_replica(template, resource);
         // Only the Kubernetes API checks that a limit for the whole replica covers what its containers reserve.
@@ -117,6 +127,7 @@ impl Measure {
         let template = &spec.template;
         let (setting, resource) = match self {
             Self::Compute(setting, resource) if resource == CPU || resource == MEMORY => (setting, resource),
+            Self::MemoryWithProjected => return Self::memory_limits().unspecified(spec),
             Self::Compute(..) | Self::Count | Self::CountWithEnded => return Vec::new(),
         };
         if setting.of_template(template, resource) > 0 {
@@ -139,6 +150,16 @@ impl Measure {
         match self {
             Self::Count | Self::CountWithEnded => amount.to_string(),
             Self::Compute(_, resource) => format_amount(resource, amount),
+            Self::MemoryWithProjected => format_amount(MEMORY, amount),
+        }
+    }
+
+    /// The node writes projected volumes, so even a limit that binds the other volumes does not bind them.
+    fn memory_with_projected(spec: &ServiceSpec) -> u64 {
+        let limits = Self::memory_limits();
+        match limits.counts_volumes(spec) {
+            true => limits.of(spec),
+            false => limits.of(spec).saturating_add(spec.template.projected_size()),
         }
     }
 
@@ -157,6 +178,7 @@ impl fmt::Display for Measure {
             Self::CountWithEnded => formatter.write_str("count/pods"),
             Self::Compute(Setting::Request, resource) => write!(formatter, "requests.{resource}"),
             Self::Compute(Setting::Limit, resource) => write!(formatter, "limits.{resource}"),
+            Self::MemoryWithProjected => write!(formatter, "limits.{MEMORY}"),
         }
     }
 }

@@ -4,7 +4,7 @@
 //! `secrets: 9` with kubectl, `--unset max-replicas` removes only `pods`. Removing the last key deletes the ResourceQuota.
 //!
 //! **Invariant:** a write of that ResourceQuota also writes the namespace's settings, so their version covers the view.
-//! Out of scope: usage and enforcement, which are those of every ResourceQuota (`usage`, `quota`).
+//! Out of scope: usage and enforcement (`usage`, `quota`).
 
 use gantry_kube_objects::json::from_string_map;
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
@@ -20,7 +20,7 @@ use crate::input::amount;
 use crate::{DeleteOptions, ObjectKey, Write, document, status_of};
 
 /// The name of the ResourceQuota that the native API reads and writes.
-pub const NAME: &str = "gantry";
+pub const NAME: &str = usage::NATIVE_NAME;
 
 const KEY_REPLICAS: &str = "pods";
 const KEY_CPU: &str = "limits.cpu";

@@ -20,6 +20,9 @@ use crate::{Entry, ObjectKey, document};
 /// Lists the objects of a built-in type, including those that are views.
 pub(crate) type Lister = fn(&State, &ResourceType, Option<&str>) -> Vec<Entry>;
 
+/// The name of the ResourceQuota that the native API reads and writes.
+pub(super) const NATIVE_NAME: &str = "gantry";
+
 /// The keys that count objects without the prefix `count/`, apart from pods and claims.
 const COUNTED: [&str; 5] = [
     "configmaps",
@@ -47,7 +50,7 @@ const CLAIM_SCOPE: &str = "VolumeAttributesClass";
 /// Returns the total for a key of `spec.hard`; `None` if nothing has such an amount.
 pub(super) fn of(state: &State, quota: &Value, key: &str, list: Lister) -> Option<Quantity> {
     let namespace = quota.text("metadata.namespace");
-    if let Some(measure) = measure(key) {
+    if let Some(measure) = measure(quota, key) {
         let used = match scopes(quota).iter().any(|scope| scope.text("scopeName") == CLAIM_SCOPE) {
             true => 0,
             false => quota_usage(state, &Name::new(namespace).ok()?, &replica_quota(quota), &measure),
@@ -114,10 +117,11 @@ fn replica_quota(quota: &Value) -> ReplicaQuota {
     };
     let entries = quota.at("spec.hard").as_object().into_iter().flatten();
     let hard = entries.filter_map(|(key, quantity)| {
-        let measure = measure(key)?;
+        let measure = measure(quota, key)?;
         let hard = match &measure {
             Measure::Count | Measure::CountWithEnded => amount("pods", quantity),
             Measure::Compute(_, resource) => amount(resource, quantity),
+            Measure::MemoryWithProjected => amount("memory", quantity),
         };
         Some((measure, hard?))
     });
@@ -128,10 +132,12 @@ fn replica_quota(quota: &Value) -> ReplicaQuota {
 }
 
 /// Returns the total over replicas that a key stands for, if it does.
-fn measure(key: &str) -> Option<Measure> {
+fn measure(quota: &Value, key: &str) -> Option<Measure> {
     let (setting, resource) = match key {
         "pods" => return Some(Measure::Count),
         "count/pods" => return Some(Measure::CountWithEnded),
+        // Every other quota has to report the figures that Kubernetes would.
+        "limits.memory" if quota.text("metadata.name") == NATIVE_NAME => return Some(Measure::MemoryWithProjected),
         "requests.storage" => return None,
         _ if key.contains(CLASS_INFIX) => return None,
         "cpu" | "memory" | "ephemeral-storage" => (Setting::Request, key),

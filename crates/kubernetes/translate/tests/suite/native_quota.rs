@@ -180,3 +180,25 @@ fn stopping_replicas_over_the_quota_also_hold_back_a_deployment() {
     cluster.wait(60);
     assert_eq!(cluster.get(QUOTA)["status"]["used"], json!({"pods": "1"}));
 }
+
+#[test]
+fn only_the_native_quota_counts_the_projected_volumes_of_a_pod() {
+    let mut cluster = Cluster::new();
+    for quota in [QUOTA, "ResourceQuota/team"] {
+        cluster.apply(quota, "spec: {hard: {limits.memory: 129Mi}}");
+    }
+    let pod = "
+spec:
+  containers:
+    - name: main
+      resources: {limits: {memory: 64Mi}}
+      volumeMounts: [{name: settings, mountPath: /settings}]
+  volumes: [{name: settings, configMap: {name: settings, optional: true}}]";
+    cluster.apply("Pod/a", pod);
+    assert_eq!(cluster.get(QUOTA)["status"]["used"]["limits.memory"], "65Mi");
+    assert_eq!(
+        cluster.get("ResourceQuota/team")["status"]["used"]["limits.memory"],
+        "64Mi"
+    );
+    assert_refused(cluster.try_apply("Pod/b", pod), 403, "exceeded quota: gantry");
+}

@@ -114,6 +114,10 @@ impl Subject for Drain<'_> {
         tokio::time::sleep(POLL_INTERVAL).await;
         Ok(())
     }
+
+    async fn probe(&self) -> Result<(), ApiError> {
+        self.client.who_am_i().await.map(drop)
+    }
 }
 
 /// Waits until other nodes hold the floating addresses of `nodes`, and warns of those that stay.

@@ -100,6 +100,10 @@ impl Subject for Wait<'_> {
         tokio::time::sleep(POLL_INTERVAL).await;
         Ok(())
     }
+
+    async fn probe(&self) -> Result<(), ApiError> {
+        self.client.who_am_i().await.map(drop)
+    }
 }
 
 /// Returns the failure of the service that runs a workload, if it has one.

@@ -7,13 +7,19 @@ use gantry_model::{ApiError, DurationMs, ErrorCode};
 /// Delay before the next attempt while no server is available.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// What a command waits for. The timeout can cancel either method, after which the subject must still have its last known state.
+/// Maximum time for [`Subject::probe`]. It lets the client try other servers, and wait for an election.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What a command waits for. The timeout can cancel any method, after which the subject must still have its last known state.
 pub trait Subject {
     /// Compares the state with the goal, and shows the progress.
     async fn check(&mut self) -> Result<Verdict, ApiError>;
 
     /// Returns when another check may have another result.
     async fn changed(&mut self) -> Result<(), ApiError>;
+
+    /// Sends a request, to find out whether a server still responds.
+    async fn probe(&self) -> Result<(), ApiError>;
 }
 
 /// The result of one check.
@@ -43,8 +49,8 @@ pub enum End {
 /// Waits for a subject. Servers may be unavailable for as long as the timeout allows.
 ///
 /// # Errors
-/// Fails if a request is refused, or if the timeout expires before any state has been received. A wait without a timeout also fails
-/// once the client has given up reconnecting, since nothing else would end it.
+/// Fails if a request is refused, or if the timeout expires before any state has been received or during an outage. A wait without
+/// a timeout also fails once the client has given up reconnecting, since nothing else would end it.
 pub async fn run(subject: &mut impl Subject, timeout: Option<DurationMs>) -> Result<End, ApiError> {
     let mut engine = Engine::default();
     let Some(timeout) = timeout else {
@@ -52,9 +58,24 @@ pub async fn run(subject: &mut impl Subject, timeout: Option<DurationMs>) -> Res
     };
     match tokio::time::timeout(timeout.to_std(), engine.follow_with_retries(subject)).await {
         Ok(result) => result,
-        Err(_) if engine.has_state => Ok(End::TimedOut),
+        Err(_) if engine.has_state => confirm_timeout(&*subject, timeout).await,
         Err(_) => Err(engine.no_state_error(timeout)),
     }
+}
+
+/// Fails if the last state may be outdated. A watch reconnects silently, so only a new request reveals an outage.
+async fn confirm_timeout(subject: &impl Subject, timeout: DurationMs) -> Result<End, ApiError> {
+    let cause = match tokio::time::timeout(PROBE_TIMEOUT, subject.probe()).await {
+        Ok(Err(error)) if is_outage(&error) => format!("{}: {}", error.object, error.reason),
+        Ok(_) => return Ok(End::TimedOut),
+        Err(_) => "no server responds".to_string(),
+    };
+    let reason = format!("the connection was lost, so the result is unknown after {timeout}: {cause}");
+    Err(ApiError::new(ErrorCode::Timeout, "cluster", reason).hint("check that the servers are running and reachable"))
+}
+
+fn is_outage(error: &ApiError) -> bool {
+    matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout)
 }
 
 #[derive(Default)]
@@ -69,7 +90,7 @@ impl Engine {
     async fn follow_with_retries(&mut self, subject: &mut impl Subject) -> Result<End, ApiError> {
         loop {
             match self.follow(subject).await {
-                Err(error) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {
+                Err(error) if is_outage(&error) => {
                     self.outage = Some(error);
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
@@ -114,6 +135,13 @@ mod tests {
         async fn changed(&mut self) -> Result<(), ApiError> {
             std::future::pending().await
         }
+
+        async fn probe(&self) -> Result<(), ApiError> {
+            match self.0.as_slice() {
+                [Err(error), ..] => Err(error.clone()),
+                _ => Ok(()),
+            }
+        }
     }
 
     fn outage_then(verdict: Verdict) -> Script {
@@ -142,5 +170,16 @@ mod tests {
         let error = run(&mut subject, Some(DurationMs::secs(5))).await.unwrap_err();
         assert_eq!(error.code, ErrorCode::Timeout);
         assert!(error.reason.ends_with("within 5s: no leader"), "{error:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timeout_during_an_outage_reports_it_instead_of_the_last_state() {
+        let outage = ApiError::unavailable("server alpha", "connection refused");
+        let mut subject = Script(vec![Ok(Verdict::Pending), Err(outage)].into_iter());
+        let error = run(&mut subject, Some(DurationMs::secs(5))).await.unwrap_err();
+        assert!(
+            error.reason.ends_with("after 5s: server alpha: connection refused"),
+            "{error:?}"
+        );
     }
 }

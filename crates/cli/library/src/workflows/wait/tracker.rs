@@ -430,4 +430,8 @@ impl Subject for Wait<'_> {
             () = sleep(FRAME.to_std()), if depends_on_time => Ok(()),
         }
     }
+
+    async fn probe(&self) -> Result<(), ApiError> {
+        self.tracker.client.who_am_i().await.map(drop)
+    }
 }

@@ -171,7 +171,7 @@ fn timeout_error(reply: &ExplainReply, timeout: DurationMs) -> ApiError {
     };
     // The reasons also cover pinned replicas, which the drain does not wait for.
     let pinned = if replica_reasons(reply) > reply.replicas.len() {
-        ", not counting pinned replicas"
+        ", in addition to pinned replicas"
     } else {
         ""
     };
@@ -211,6 +211,19 @@ mod tests {
         assert_eq!(
             pinned_note(&reply, false),
             "node alpha: 1 pinned replica remaining\nhelp: scale it to 0"
+        );
+    }
+
+    #[test]
+    fn timeout_error_announces_the_pinned_replicas_that_it_lists() {
+        let reply = ExplainReply {
+            reasons: vec!["shop/db.1: stays".to_string(), "shop/web.1: it is stopping".to_string()],
+            replicas: vec![gantry_proto::api::Replica::default()],
+            ..ExplainReply::default()
+        };
+        assert_eq!(
+            timeout_error(&reply, DurationMs::secs(2)).reason,
+            "1 replica remaining after 2s, in addition to pinned replicas: shop/db.1: stays; shop/web.1: it is stopping"
         );
     }
 }

@@ -465,7 +465,9 @@ fn group_hint(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> Hint {
 fn filter_hint(filter: Filter) -> &'static str {
     match filter {
         Filter::Ready => "restart the agent on that node, or add a node",
-        Filter::Constraint => "label a node with `gantry node update --label-add`, or change the constraint",
+        Filter::Constraint => {
+            "label a node with `gantry node update NODE --label-add KEY=VALUE`, or change the constraint"
+        }
         Filter::Taint => "tolerate the taint in x-gantry.placement.tolerations, or remove its label from a node",
         Filter::Platform => "use an image for this platform, or add a node that runs it",
         Filter::Device => {

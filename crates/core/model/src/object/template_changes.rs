@@ -231,8 +231,21 @@ impl TemplateChanges {
     }
 
     /// Returns the largest `amount` of `spec` with the granted or the requested sizes, which is what a quota counts.
+    ///
+    /// A deadline can bring the replica into the scope of another quota. The replica also stays in the scope of its template, where its
+    /// successor needs the room.
     #[must_use]
     pub fn charge(&self, spec: &ServiceSpec, amount: impl Fn(&ServiceSpec) -> u64) -> u64 {
+        let of_template = self.at_largest_size(spec, &amount);
+        if self.deadline.is_none() {
+            return of_template;
+        }
+        let mut terminating = spec.clone();
+        terminating.job.replica_deadline = self.deadline;
+        of_template.max(self.at_largest_size(&terminating, &amount))
+    }
+
+    fn at_largest_size(&self, spec: &ServiceSpec, amount: &impl Fn(&ServiceSpec) -> u64) -> u64 {
         let granted = amount(&spec.changed(&self.granted, []));
         match self.requested.is_empty() {
             true => granted,

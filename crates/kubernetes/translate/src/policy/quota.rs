@@ -216,7 +216,9 @@ fn uncountable(service: &Service, refusal: &Refusal) -> ApiError {
 fn charged_namespace<'a>(state: &'a State, op: &'a Op) -> Option<&'a Name> {
     if let Op::SetMetadata { replica, metadata } = op {
         let replica = state.replica(*replica)?;
-        return (metadata.changes.requested != replica.metadata().changes.requested).then_some(&replica.namespace);
+        let stored = &replica.metadata().changes;
+        let is_charged = metadata.changes.requested != stored.requested || metadata.changes.deadline != stored.deadline;
+        return is_charged.then_some(&replica.namespace);
     }
     if let Some(service) = op.service() {
         return Some(&service.namespace);

@@ -484,3 +484,14 @@ fn a_drain_exceeds_a_quota_only_for_the_last_pod_that_serves() {
         assert!(cluster.list("Pod").iter().all(|pod| pod.text("spec.nodeName") != node));
     }
 }
+
+#[test]
+fn a_pod_that_gets_a_deadline_must_fit_the_quota_of_terminating_pods() {
+    let mut cluster = limited(QUOTA, "spec: {hard: {pods: 1}, scopes: [Terminating]}");
+    cluster.apply("StatefulSet/db", "{}");
+    cluster.apply("StatefulSet/cache", "{}");
+    let deadline = "spec: {activeDeadlineSeconds: 60}";
+    cluster.apply("Pod/db-0", deadline);
+    assert_eq!(used(&cluster)["pods"], "1");
+    assert_refused(cluster.try_apply("Pod/cache-0", deadline), 403, "exceeded quota");
+}

@@ -1,11 +1,11 @@
 //! The condition of every service and the totals of every namespace, shared by all streams of a server.
 //!
-//! **Invariant:** an update reads only the namespaces in which a service or its status has changed, as long as the server's
+//! **Invariant:** an update reads only the namespaces in which a service, its status or a replica has changed, as long as the server's
 //! history reaches back to the previous update.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::object::Service;
+use gantry_model::object::{Replica, Service};
 use gantry_model::{Name, ServiceId, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{ComputeAmount, ReplicaCounts, SummaryCondition};
@@ -14,7 +14,11 @@ use gantry_state::{Key, Object, State, Table};
 
 use super::status::{Status, add_amount, add_replicas, reservation, severity};
 
-const TOPICS: [Topic; 2] = [Topic::Table(Table::Service), Topic::Table(Table::Status)];
+const TOPICS: [Topic; 3] = [
+    Topic::Table(Table::Service),
+    Topic::Table(Table::Status),
+    Topic::Table(Table::Replica),
+];
 
 /// With more changes in one topic, the index is rebuilt. The history is locked while they are copied.
 const CHANGES_MAX: usize = 4_096;
@@ -63,6 +67,7 @@ impl Index {
         let namespaces = changes.iter().filter_map(|change| {
             let service = match (change.before.as_deref().or(change.after.as_deref()), &change.key) {
                 (Some(Object::Service(service)), _) => service,
+                (Some(Object::Replica(replica)), _) => return Some(replica.namespace.clone()),
                 (_, Key::Status(id)) => state.service(*id)?,
                 _ => return None,
             };
@@ -91,11 +96,28 @@ impl Application {
             if condition != SummaryCondition::Inactive {
                 let counts = replica_counts(state, service);
                 add_replicas(&mut application.replicas, counts);
-                add_amount(&mut application.reserved, reservation(&service.spec), counts.active);
+                add_amount(&mut application.reserved, reserved_by(state, service), 1);
             }
         }
         Some(application)
     }
+}
+
+/// Adds up what the active replicas of a service reserve. They differ from its spec during a rollout and after a resize.
+fn reserved_by(state: &State, service: &Service) -> ComputeAmount {
+    let counted = state
+        .replicas_of(service.id)
+        .filter(|replica| is_counted(state, replica));
+    let mut sum = ComputeAmount::default();
+    for spec in counted.filter_map(|replica| state.effective_spec(replica)) {
+        add_amount(&mut sum, reservation(&spec), 1);
+    }
+    sum
+}
+
+/// As in the status of a service, a replica on a node that is not ready does not count.
+fn is_counted(state: &State, replica: &Replica) -> bool {
+    replica.is_active() && replica.node.is_none_or(|node| state.is_ready(node))
 }
 
 /// Returns the counts of the service's stored status.

@@ -492,7 +492,7 @@ fn texts_of_revisions_differ_only_in_the_changed_line() {
 }
 
 #[test]
-fn node_shows_the_reservation_of_a_resized_replica() {
+fn node_and_overview_show_the_reservation_of_a_resized_replica() {
     let mut state = cluster();
     let replica = state.replicas_of(WEB).next().unwrap().clone();
     let size = json!({ "container": "main", "resources": { "cpu_reservation": MilliCpu(1_000) } });
@@ -507,4 +507,6 @@ fn node_shows_the_reservation_of_a_resized_replica() {
     );
     let list = read(&state, "", nodes::list, Default::default()).unwrap();
     assert_eq!(list.nodes[1].reserved.unwrap().cpu_millis, 1_250);
+    let overview = read(&state, "", overview::summarize, api::OverviewRequest {}).unwrap();
+    assert_eq!(overview.reserved.unwrap().cpu_millis, 1_750);
 }

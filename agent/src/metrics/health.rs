@@ -23,13 +23,22 @@ pub(crate) fn paths(shared: &Arc<Shared>) -> Router {
     gantry_rpc::http::probes("session", move || std::future::ready(ready(&probed)))
 }
 
+/// Why `/readyz` fails.
+#[derive(Debug, thiserror::Error)]
+enum NotReady {
+    #[error("the machine is shutting down")]
+    ShuttingDown,
+    #[error("no session with a leader")]
+    NoSession,
+}
+
 /// An agent is ready while it receives assignments. Its replicas run either way.
-fn ready(shared: &Shared) -> Result<(), &'static str> {
+fn ready(shared: &Shared) -> Result<(), NotReady> {
     if shared.node_shutdown.has_begun() {
-        return Err("the machine is shutting down");
+        return Err(NotReady::ShuttingDown);
     }
     match shared.has_session.load(Ordering::Relaxed) {
         true => Ok(()),
-        false => Err("no session with a leader"),
+        false => Err(NotReady::NoSession),
     }
 }

@@ -16,14 +16,23 @@ pub fn paths(context: &Arc<Context>) -> Router {
     gantry_rpc::http::probes("raft", move || ready(probed.clone()))
 }
 
+/// Why `/readyz` fails.
+#[derive(Debug, thiserror::Error)]
+enum NotReady {
+    #[error("no quorum")]
+    NoQuorum,
+    #[error("lagging behind the leader")]
+    Lagging,
+}
+
 /// A server is ready if it can serve a linearizable read.
-async fn ready(context: Arc<Context>) -> Result<(), &'static str> {
+async fn ready(context: Arc<Context>) -> Result<(), NotReady> {
     let health = context.raft.health(READY_TIMEOUT).await;
     if !health.has_quorum() {
-        return Err("no quorum");
+        return Err(NotReady::NoQuorum);
     }
     if health.lag > 0 {
-        return Err("lagging behind the leader");
+        return Err(NotReady::Lagging);
     }
     Ok(())
 }

@@ -40,10 +40,11 @@ pub fn add_security_headers(headers: &mut HeaderMap) {
 
 /// Returns a router with `/healthz` and `/livez`, which succeed while the process serves requests, and `/readyz`, which fails with 503
 /// and the reason that `ready` returns. `check` names what that checks. Other paths are 404.
-pub fn probes<F, Fut>(check: &'static str, ready: F) -> Router
+pub fn probes<F, Fut, E>(check: &'static str, ready: F) -> Router
 where
     F: Fn() -> Fut + Clone + Send + Sync + 'static,
-    Fut: Future<Output = Result<(), &'static str>> + Send + 'static,
+    Fut: Future<Output = Result<(), E>> + Send + 'static,
+    E: std::error::Error + Send + 'static,
 {
     let readyz = move |uri: Uri| {
         let readiness = ready();

@@ -54,4 +54,10 @@ pub enum ValueError {
     Tail,
     #[error("expected [USER@]HOST or ssh://[USER@]HOST:PORT")]
     SshDestination,
+    #[error("Docker reserves this name")]
+    ReservedContextName,
+    #[error("expected a letter or digit, followed by letters, digits and _.+-")]
+    ContextName,
+    #[error("expected PORT or PORT:TARGET, with the suffix /udp for UDP")]
+    FrontendPort,
 }

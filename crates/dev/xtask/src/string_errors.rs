@@ -1,4 +1,4 @@
-//! Checks that no library uses `String` as an error type, because a caller could then distinguish failures only by their text.
+//! Checks that no library uses `String` or `&str` as an error type, because a caller could then distinguish failures only by their text.
 //!
 //! Tests, development tools and crates without a library only print their errors, and are exempt.
 
@@ -10,6 +10,13 @@ const TOOL_DIRS: [&str; 3] = ["crates/dev/", "deploy/examples/", "tests/"];
 
 /// The modules of a library's source directory that are not part of its production code.
 const EXEMPT_MODULES: [&str; 3] = ["tests", "testing", "bin"];
+
+/// The paths whose errors may still be `&str`. Do not add to them.
+const STR_ERROR_PATHS: [&str; 3] = [
+    "crates/cluster/reconcile/src/copies.rs",
+    "crates/images/store/src/load.rs",
+    "crates/node/archive/src/",
+];
 
 /// Returns findings as `path:line: message`.
 pub fn check(sources: &[Source]) -> Vec<String> {
@@ -24,8 +31,15 @@ pub fn check(sources: &[Source]) -> Vec<String> {
         let tokens = tokens::split(production);
         let code: Vec<&str> = tokens.iter().map(|token| token.text).collect();
         for (index, token) in tokens.iter().enumerate() {
-            if starts_with_string_error(&code[index..]) {
-                findings.push(format!("{path}:{}: use a typed error instead of `String`", token.line));
+            let is_rejected = match error_type(&code[index..]) {
+                ["String", ..] => true,
+                ["&", "str", ..] | ["&", "'", _, "str", ..] => {
+                    !STR_ERROR_PATHS.iter().any(|exempt| path.starts_with(exempt))
+                }
+                _ => false,
+            };
+            if is_rejected {
+                findings.push(format!("{path}:{}: use a typed error instead of a string", token.line));
             }
         }
     }
@@ -41,13 +55,17 @@ fn is_library_code(path: &str, libraries: &[&str]) -> bool {
         && !modules.split('/').any(|module| EXEMPT_MODULES.contains(&module))
 }
 
-fn starts_with_string_error(code: &[&str]) -> bool {
+/// Returns the tokens from the error type on, if `code` starts with something that has one.
+fn error_type<'a>(code: &'a [&'a str]) -> &'a [&'a str] {
     match code {
         ["Result", "<", rest @ ..] | ["Result" | "Ok" | "Err", ":", ":", "<", rest @ ..] => {
-            matches!(after_first_argument(rest), ["String", ..] | [_, "=", "String", ..])
+            match after_first_argument(rest) {
+                [_, "=", default @ ..] => default,
+                argument => argument,
+            }
         }
-        ["type", name, "=", "String", ..] => name.ends_with("Err") || name.ends_with("Error"),
-        _ => false,
+        ["type", name, "=", rest @ ..] if name.ends_with("Err") || name.ends_with("Error") => rest,
+        _ => &[],
     }
 }
 
@@ -93,6 +111,10 @@ mod tests {
             ("Ok::<_, String>(1)", 1),
             ("type Err = String;", 1),
             ("type Result<T, E = String> = std::result::Result<T, E>;", 1),
+            ("Result<(), &'static str>", 1),
+            ("Result<(), &str>", 1),
+            ("type Error = &'static str;", 1),
+            ("Result<&'static str, ApiError>", 0),
             ("Result<String, ApiError>", 0),
             ("(io::Result<Map<String, String>>, String)", 0),
             ("Result<(u8, String), ApiError>", 0),

@@ -26,6 +26,7 @@ use crate::binary::{self, BINARY_BYTES_MAX, RUNNING_BINARY};
 use crate::guard::{Description, Step};
 use crate::installer_client::{Refusal, Response, read_line};
 use crate::signature::{Rejection, SignedRelease};
+use crate::upgrader::RemoteUpgrade;
 
 /// The installer's copy, next to the installed binary.
 const RECEIVED_FILE: &str = ".gantry-upgrade-received";
@@ -48,14 +49,15 @@ enum InstallError {
     Io(#[from] io::Error),
 }
 
-/// Handles the request on standard input, and responds on standard output. `keys_file` has the pinned keys, or else the reason why the
-/// server accepts no binary. Blocks.
+/// Handles the request on standard input, and responds on standard output. `policy` is that of the server. Blocks.
 ///
 /// # Errors
 /// Returns the reason why nothing was installed.
-pub fn run_installer(keys_file: Result<&Path, &'static str>) -> Result<(), ApiError> {
-    let keys_file = keys_file.map_err(InstallError::Refused);
-    let installed = keys_file.and_then(|keys_file| install(keys_file, &mut io::stdin().lock()));
+pub fn run_installer(policy: &RemoteUpgrade) -> Result<(), ApiError> {
+    let installed = match policy {
+        RemoteUpgrade::SignedBy(keys_file) => install(keys_file, &mut io::stdin().lock()),
+        RemoteUpgrade::Refused(reason) => Err(InstallError::Refused(reason)),
+    };
     let response: Response = installed.map_err(|error| Refusal(error.to_string()));
     // The guard may have been stopped.
     let _ = writeln!(io::stdout(), "{}", serde_json::to_string(&response).unwrap_or_default());

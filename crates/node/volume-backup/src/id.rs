@@ -26,11 +26,16 @@ impl Id {
     }
 }
 
+/// A text that is not an [`Id`].
+#[derive(Debug, thiserror::Error)]
+#[error("an ID must have 64 hexadecimal digits")]
+pub struct InvalidId;
+
 impl TryFrom<String> for Id {
-    type Error = &'static str;
+    type Error = InvalidId;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        Self::parse(&text).ok_or("an ID must have 64 hexadecimal digits")
+        Self::parse(&text).ok_or(InvalidId)
     }
 }
 

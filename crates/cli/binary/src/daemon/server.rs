@@ -11,7 +11,6 @@ use gantry_control_plane::backup::{BackupSchedule, Recipient};
 use gantry_control_plane::{JoinConfig, SERVER_PORT, ServerConfig};
 use gantry_env::{WriteOptions, read_checksummed, write_checksummed};
 use gantry_model::DurationMs;
-use gantry_upgrade::RemoteUpgrade;
 
 use super::data_owner::become_owner;
 use super::{JoinArgs, LogArgs, RemoteUpgradeArgs};
@@ -99,7 +98,7 @@ fn parse_interval(text: &str) -> Result<DurationMs, &'static str> {
 /// Runs the server until it receives a signal.
 pub async fn run(args: ServerArgs) -> Outcome {
     if args.install_upgrade {
-        return install_upgrade(&args.upgrade.policy());
+        return Ok(gantry_upgrade::run_installer(&args.upgrade.policy())?);
     }
     // The Raft log and snapshots hold the CA key and every secret.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
@@ -128,14 +127,6 @@ pub async fn run(args: ServerArgs) -> Outcome {
     let shutdown = daemon::shutdown_on_signal()?;
     gantry_control_plane::run(config, shutdown.clone()).await?;
     Ok(daemon::restart_if_upgrading(&shutdown)?)
-}
-
-fn install_upgrade(policy: &RemoteUpgrade) -> Outcome {
-    let keys_file = match policy {
-        RemoteUpgrade::SignedBy(keys_file) => Ok(keys_file.as_path()),
-        RemoteUpgrade::Refused(reason) => Err(*reason),
-    };
-    Ok(gantry_upgrade::run_installer(keys_file)?)
 }
 
 /// Returns the advertised address. An address given here or to `cluster init` is saved and used until another one is

@@ -17,6 +17,7 @@ use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
 use crate::output::{self, age};
+use crate::value_error::ValueError;
 
 /// The key in a context's metadata that allows this command to replace it.
 const MARKER: &str = "ManagedByGantry";
@@ -89,14 +90,14 @@ pub async fn run(global: &Global, args: &DockerContextArgs) -> Outcome {
     global.print(name, &json, || format!("{name}\n"))
 }
 
-fn context_name(text: &str) -> Result<String, &'static str> {
+fn context_name(text: &str) -> Result<String, ValueError> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.+-".contains(&byte);
     match text {
-        "default" => Err("Docker reserves this name"),
+        "default" => Err(ValueError::ReservedContextName),
         _ if text.len() > 1 && text.starts_with(char::is_alphanumeric) && text.bytes().all(is_allowed) => {
             Ok(text.to_string())
         }
-        _ => Err("expected a letter or digit, followed by letters, digits and _.+-"),
+        _ => Err(ValueError::ContextName),
     }
 }
 

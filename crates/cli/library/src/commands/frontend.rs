@@ -11,6 +11,7 @@ use gantry_model::spec::{Balance, EndpointMode, PortMapping, PortSpec, Protocol}
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::output::Table;
+use crate::value_error::ValueError;
 use crate::workflows::endpoints::{cell, create, inspect, owner, qualified, ready, remove, show_stored, to_json, warn};
 use crate::workflows::resources::{self, namespace_of};
 
@@ -133,25 +134,24 @@ impl CreateArgs {
     }
 }
 
-fn parse_label(text: &str) -> Result<(String, String), &'static str> {
-    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
+fn parse_label(text: &str) -> Result<(String, String), ValueError> {
+    let (key, value) = text.split_once('=').ok_or(ValueError::Pair)?;
     Ok((key.to_string(), value.to_string()))
 }
 
-fn parse_port(text: &str) -> Result<PortMapping, &'static str> {
-    const EXPECTED: &str = "expected PORT or PORT:TARGET, with the suffix /udp for UDP";
+fn parse_port(text: &str) -> Result<PortMapping, ValueError> {
     let (numbers, protocol) = match text.split_once('/') {
         None => (text, Protocol::Tcp),
         Some((numbers, "tcp")) => (numbers, Protocol::Tcp),
         Some((numbers, "udp")) => (numbers, Protocol::Udp),
-        Some(_) => return Err(EXPECTED),
+        Some(_) => return Err(ValueError::FrontendPort),
     };
     let (port, target) = numbers.split_once(':').unwrap_or((numbers, numbers));
     Ok(PortMapping {
         name: None,
         protocol,
-        port: port.parse().map_err(|_| EXPECTED)?,
-        target: target.parse().map_err(|_| EXPECTED)?,
+        port: port.parse().map_err(|_| ValueError::FrontendPort)?,
+        target: target.parse().map_err(|_| ValueError::FrontendPort)?,
         target_name: None,
     })
 }

@@ -15,7 +15,7 @@ use futures::future::join_all;
 use gantry_client::Client;
 use gantry_model::Name;
 use gantry_model::object::ServiceStatus;
-use gantry_proto::api::ExplainRequest;
+use gantry_proto::api::{ExplainRequest, ListReleasesRequest};
 
 use self::cause::Cause;
 use self::project::Project;
@@ -79,7 +79,7 @@ pub struct Incident {
     pub failed: BTreeMap<Name, Failed>,
     /// If the command has given up waiting, the words for that, such as `was not ready within 5s`.
     pub timeout: Option<String>,
-    /// Whether the project has an earlier release to return to.
+    /// Whether to suggest a rollback, provided that the project has a release to return to.
     pub offers_rollback: bool,
 }
 
@@ -113,7 +113,7 @@ impl Incident {
         join_all(described.map(|cause| self.add_details(client, cause))).await;
         Report {
             namespace: self.namespace.clone(),
-            offers_rollback: self.offers_rollback,
+            offers_rollback: self.offers_rollback && self.has_previous_release(client).await,
             causes,
             context,
         }
@@ -122,6 +122,15 @@ impl Incident {
     /// Prints the report, and returns the failure of the command.
     pub async fn report(&self, client: &Client) -> Failure {
         self.investigate(client).await.print()
+    }
+
+    /// Asks the server, because the number of a release is not enough: a rollback skips the releases that equal the current one.
+    async fn has_previous_release(&self, client: &Client) -> bool {
+        let request = ListReleasesRequest {
+            namespace: self.namespace.clone(),
+        };
+        let history = client.cluster().list_releases(&request).await;
+        history.is_ok_and(|history| history.previous > 0)
     }
 
     /// Returns what still serves, and the services that neither do that nor are explained by `causes`.

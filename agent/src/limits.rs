@@ -156,6 +156,9 @@ pub const UPLOAD_TTL: DurationMs = DurationMs(24 * 3_600_000);
 pub const UPLOAD_GRACE: DurationMs = DurationMs::secs(600);
 /// Timeout for asking a server which nodes have an image, after which the image's registry is used.
 pub const LOCATE_TIMEOUT: DurationMs = DurationMs(3_000);
+/// Timeout for asking a server whether a tag has moved, after which this node's image is used. It delays every `run` on a node that is
+/// cut off. A server without a quorum waits as long before it responds with what may be an outdated tag.
+pub const TAG_CHECK_TIMEOUT: DurationMs = DurationMs(1_000);
 /// Default memory reserved for the host itself: the agent and its shims (about 2 MiB each).
 pub const RESERVE_MEMORY_DEFAULT: ByteSize = ByteSize::mib(128);
 /// Maximum length of a link name (`IFNAMSIZ` without the trailing NUL, linux/if.h).

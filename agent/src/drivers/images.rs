@@ -26,7 +26,7 @@ use tokio::sync::{RwLock, RwLockWriteGuard, watch};
 
 use super::{Images, ReadyImage};
 use crate::host::blocking;
-use crate::limits::LOCATE_TIMEOUT;
+use crate::limits::{LOCATE_TIMEOUT, TAG_CHECK_TIMEOUT};
 use names::AcknowledgedNames;
 use pinned::PinnedImages;
 use uploads::RecentUploads;
@@ -409,6 +409,37 @@ impl NodeImages {
             Err(error) if !is_cluster_only && error.code != ErrorCode::Exhausted => Ok(None),
             obtained => obtained.map(Some),
         }
+    }
+
+    /// Moves this node's copy of a cluster tag to the image that the cluster now has under it. A name that was set only on this node
+    /// is left as it is, and so is every name while no server responds.
+    ///
+    /// # Errors
+    /// Fails if the tag has moved and its image cannot be fetched.
+    pub(crate) async fn follow_tag(&self, reference: &ImageReference) -> Result<(), ApiError> {
+        let name = reference.to_string();
+        if reference.digest().is_some() || !self.names.is_cluster_tag(&self.store, &name) {
+            return Ok(());
+        }
+        let request = LocateImageRequest {
+            reference: name,
+            ..LocateImageRequest::default()
+        };
+        let Ok(Ok(located)) = tokio::time::timeout(TAG_CHECK_TIMEOUT.to_std(), self.locate(request)).await else {
+            return Ok(());
+        };
+        let Ok(digest) = located.digest.parse::<Digest>() else {
+            return Ok(());
+        };
+        if self.store.target(reference) == Some(digest) || self.store.resolve(reference) == Some(digest) {
+            return Ok(());
+        }
+        let lookup = Lookup {
+            reference,
+            namespace: None,
+            prefers_registry: false,
+        };
+        self.obtain(lookup, digest).await
     }
 
     /// Fetches the image that a lookup has found, and gives it its tag on this node.

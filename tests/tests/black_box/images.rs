@@ -126,6 +126,20 @@ fn tag_adds_a_name_to_an_image() {
 }
 
 #[test]
+fn run_and_build_follow_a_tag_that_has_moved() {
+    let cluster = &start_with_app(2);
+    let run = ["run", "--rm", "moving:v1", "sh", "-c", "echo ${COLOUR:-none}"];
+    for (image, expected) in [("app:v1", "blue\n"), ("busybox:v1", "none\n")] {
+        let _ = on_node(cluster, &["image", "tag", image, "moving:v1"]);
+        assert_eq!(gantry(cluster, OTHER, &run).ok(), expected);
+    }
+    let _ = on_node(cluster, &["image", "tag", "app:v1", "moving:v1"]);
+    let dir = path(cluster, "context");
+    fs::write(dir.join("Dockerfile"), "FROM moving:v1\nRUN test -f /made\n").expect("a file");
+    let _ = gantry(cluster, OTHER, &["build", "-q", "-t", "derived:v1", &text(&dir)]).ok();
+}
+
+#[test]
 fn history_and_inspect_describe_an_image() {
     let cluster = &start_with_app(1);
     let _ = on_node(cluster, &["image", "tag", "app:v1", "team/app:v2"]);

@@ -6,8 +6,7 @@
 //!
 //! **Invariant:** an entry is valid for one digest: a name that is retagged locally is unlisted until it is
 //! acknowledged again.
-//! Out of scope: if the cluster moves a name to another image, it keeps pointing to the old image here until it is
-//! fetched again.
+//! Out of scope: following a name that the cluster has moved, which `NodeImages::follow_tag` does before the name is used.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -46,6 +45,12 @@ impl AcknowledgedNames {
     /// Returns whether the cluster has acknowledged this name.
     pub(super) fn contains(&self, reference: &str) -> bool {
         self.lock().contains_key(reference)
+    }
+
+    /// Returns whether a name still points to the image for which the cluster has acknowledged it.
+    pub(super) fn is_cluster_tag(&self, store: &Store, reference: &str) -> bool {
+        let acknowledged = self.lock().get(reference).copied();
+        acknowledged.is_some() && acknowledged == target(store, reference)
     }
 
     /// Records acknowledged names, skipping those that now point to a different image on this node.

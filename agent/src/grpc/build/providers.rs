@@ -116,6 +116,9 @@ impl BaseImages for BaseImageProvider {
 
     fn ensure(&self, wanted: &BaseImageRequest<'_>, progress: &dyn Fn(&str, u64, u64)) -> Result<Digest, ApiError> {
         let may_be_stale = wanted.fresh && wanted.reference.digest().is_none();
+        if !may_be_stale && wanted.namespace.is_none() {
+            self.runtime.block_on(self.images.follow_tag(wanted.reference))?;
+        }
         if let Some(digest) = self.find_local(wanted).filter(|_| !may_be_stale) {
             return Ok(digest);
         }

@@ -43,6 +43,10 @@ pub(super) async fn image(
     progress: Option<&ProgressSender>,
 ) -> Result<ReadyImage, ApiError> {
     let reference = &spec.container.image;
+    if spec.container.image_digest.is_none() && spec.pull != PullPolicy::Always {
+        let parsed = parse_reference(reference)?;
+        service.images.follow_tag(&parsed).await?;
+    }
     let is_here = match &spec.container.image_digest {
         // An image given by digest is fetched from the cluster.
         Some(_) => true,

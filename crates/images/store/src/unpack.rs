@@ -51,6 +51,7 @@ fn extract(mut tar: TarReader<impl Read>, root: &File) -> std::result::Result<Ex
         ..ExtractOptions::default()
     };
     let mut extractor = Extractor::new(root, options);
+    tar.allow_missing_padding();
     while let Some(member) = tar.next_member()? {
         extractor.extract(&member, &mut tar)?;
     }

@@ -23,6 +23,8 @@ pub(super) struct PaxSparse {
     pub(super) minor: u64,
     pub(super) name: Option<Vec<u8>>,
     pub(super) real_size: Option<u64>,
+    /// Alternating offsets and lengths, in the formats 0.0 and 0.1.
+    pub(super) map: Vec<u64>,
 }
 
 /// Reads all records of a pax header.
@@ -77,7 +79,12 @@ impl Pax {
         match key {
             b"GNU.sparse.major" => sparse.major = number()?,
             b"GNU.sparse.minor" => sparse.minor = number()?,
-            b"GNU.sparse.realsize" => sparse.real_size = Some(number()?),
+            b"GNU.sparse.offset" | b"GNU.sparse.numbytes" => sparse.map.push(number()?),
+            b"GNU.sparse.map" if !value.is_empty() => {
+                let map: Option<Vec<u64>> = value.split(|byte| *byte == b',').map(text_number).collect();
+                sparse.map = map.ok_or("GNU.sparse.map is not a list of numbers")?;
+            }
+            b"GNU.sparse.realsize" | b"GNU.sparse.size" => sparse.real_size = Some(number()?),
             b"GNU.sparse.name" => sparse.name = Some(value.to_vec()),
             _ => {}
         }

@@ -114,6 +114,7 @@ pub struct TarReader<R> {
     body: u64,
     /// Zero bytes between the data and the next block.
     padding: u64,
+    requires_padding: bool,
     ended: bool,
     complete: bool,
 }
@@ -130,9 +131,15 @@ impl<R: Read> TarReader<R> {
             entries: 0,
             body: 0,
             padding: 0,
+            requires_padding: true,
             ended: false,
             complete: false,
         }
+    }
+
+    /// Lets the stream end right after the data of a member, as Go's reader does. For callers that detect truncation by a digest.
+    pub const fn allow_missing_padding(&mut self) {
+        self.requires_padding = false;
     }
 
     /// Returns the next member, or `None` at the end.
@@ -265,11 +272,10 @@ impl<R: Read> TarReader<R> {
     }
 
     fn kind(&self, header: &Header, path: &[u8]) -> Result<Kind, TarError> {
+        let is_v7 = header.as_ustar().is_none() && header.as_gnu().is_none();
         Ok(match header.entry_type() {
-            // The V7 format marks a directory with a trailing slash.
-            EntryType::Regular if path.ends_with(b"/") && header.as_ustar().is_none() && header.as_gnu().is_none() => {
-                Kind::Directory
-            }
+            // The V7 format marks a directory with a trailing slash. Its type flag NUL also occurs in later formats.
+            EntryType::Regular if path.ends_with(b"/") && (is_v7 || header.as_old().linkflag == [0]) => Kind::Directory,
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => Kind::File,
             EntryType::Directory => Kind::Directory,
             EntryType::Symlink => Kind::Symlink,
@@ -327,15 +333,19 @@ impl<R: Read> TarReader<R> {
         let Some(pax) = pax else {
             return Ok((None, stored));
         };
-        if (pax.major, pax.minor) != (1, 0) {
+        if !matches!((pax.major, pax.minor), (0, 0 | 1) | (1, 0)) {
             return Err(TarError::Unsupported {
                 member: String::from_utf8_lossy(path).into_owned(),
-                reason: "GNU pax sparse format 0.x is not supported; only 1.0 and the old GNU format are",
+                reason: "unknown GNU pax sparse format: expected 0.0, 0.1 or 1.0",
             });
         }
         let real_size = pax
             .real_size
             .ok_or_else(|| self.malformed("sparse file without a real size"))?;
+        if pax.major == 0 {
+            let segments = SegmentList::from_map(&pax.map).and_then(|list| list.finish(real_size, stored));
+            return Ok((Some(segments.map_err(|reason| self.malformed(reason))?), real_size));
+        }
         let mut map = MapParser::default();
         let mut block = [0; TAR_BLOCK_BYTES];
         loop {
@@ -394,14 +404,16 @@ impl<R: Read> TarReader<R> {
     }
 
     fn skip_body(&mut self) -> Result<(), TarError> {
-        let mut rest = self.body + self.padding;
-        self.body = 0;
-        self.padding = 0;
+        let mut rest = std::mem::take(&mut self.body);
+        let padding = std::mem::take(&mut self.padding) as usize;
         let mut buffer = [0; 32 << 10];
         while rest > 0 {
             let step = rest.min(buffer.len() as u64);
             self.fill_exact(&mut buffer[..step as usize])?;
             rest -= step;
+        }
+        if self.fill(&mut buffer[..padding])? < padding && self.requires_padding {
+            return Err(self.truncated());
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Sparse maps, which locate a member's data within the file. Supports old GNU headers and GNU pax format 1.0.
+//! Sparse maps, which locate a member's data within the file. Supports old GNU headers and the GNU pax formats.
 
 use tar::{GnuExtSparseHeader, GnuHeader, GnuSparseHeader};
 
@@ -23,6 +23,18 @@ pub(super) struct SegmentList {
 }
 
 impl SegmentList {
+    /// Reads alternating offsets and lengths.
+    pub(super) fn from_map(map: &[u64]) -> Result<Self, &'static str> {
+        let mut list = Self::default();
+        for pair in map.chunks(2) {
+            let [offset, length] = pair else {
+                return Err("sparse segment without a length");
+            };
+            list.push(*offset, *length)?;
+        }
+        Ok(list)
+    }
+
     pub(super) fn push(&mut self, offset: u64, length: u64) -> Result<(), &'static str> {
         if self.segments.len() >= SPARSE_SEGMENTS_MAX {
             return Err("sparse file with too many segments");

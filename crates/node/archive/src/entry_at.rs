@@ -42,14 +42,14 @@ pub struct Metadata {
 
 impl Metadata {
     /// Applies the metadata to an open file or directory. The owner is set first, because changing it clears the
-    /// set-user-ID bit and capabilities.
+    /// set-user-ID bit and capabilities. The mode follows the attributes, because an ACL changes it.
     pub fn apply(&self, file: impl AsFd) -> io::Result<()> {
         let file = file.as_fd();
         if let Some((uid, gid)) = self.owner {
             fchown(file, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))?;
         }
-        fchmod(file, Mode::from_bits_truncate(self.mode))?;
         self.set_xattrs(|name, value| fsetxattr(file, name, value, XattrFlags::empty()))?;
+        fchmod(file, Mode::from_bits_truncate(self.mode))?;
         Ok(futimens(file, &self.time(), &self.time())?)
     }
 

@@ -1,13 +1,14 @@
 //! The tar extractor behind image layers, `cp` in both directions, `ADD`, build contexts and build outputs.
 
+pub(crate) mod attributes;
 pub(crate) mod whiteout;
 
 use std::collections::BTreeMap;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -18,6 +19,7 @@ use nix::sys::stat::{SFlag, makedev};
 
 use crate::entry_at::{EntryAt, Metadata, ensure_directory};
 use crate::tarball::{Kind, Member, Segment, TarError, TarReader};
+use attributes::{XATTR_DEFAULT_ACL, is_allowed_xattr, is_layer_xattr};
 use whiteout::WHITEOUT_PREFIX;
 
 /// File data is copied in chunks of this size.
@@ -49,7 +51,7 @@ pub struct ExtractOptions {
     pub set_owners: bool,
     /// The owner of directories that the archive implies but does not list; the current user if `None`.
     pub implied_owner: Option<(u32, u32)>,
-    /// The archive is an image layer: whiteouts are converted, and the member `.` sets the destination's metadata.
+    /// The archive is an image layer: whiteouts are converted, and ACLs are kept.
     pub is_layer: bool,
 }
 
@@ -134,13 +136,6 @@ pub fn clean(path: &[u8]) -> Result<Vec<&[u8]>, &'static str> {
     Ok(parts)
 }
 
-/// Returns whether an extended attribute is allowed in an image. Overlayfs attributes would let an image redirect
-/// directories, and the build host's security labels are meaningless elsewhere.
-#[must_use]
-pub fn is_allowed_xattr(name: &[u8]) -> bool {
-    name == b"security.capability" || name.starts_with(b"user.") && !name.starts_with(b"user.overlay.")
-}
-
 /// Extracts members below a root. Callers read the members, and may rename them or change their owners first.
 #[derive(Debug)]
 pub struct Extractor<'a> {
@@ -205,7 +200,11 @@ impl<'a> Extractor<'a> {
 
     fn member<R: Read>(&mut self, member: &Member, tar: &mut TarReader<R>) -> Result<(), Failure> {
         let Some(path) = self.path_of(&member.path)? else {
-            return self.destination(member);
+            // The member `.` does not change the destination.
+            return match member.kind == Kind::Directory {
+                true => Ok(()),
+                false => Err(Failure::Unsafe("the root must be a directory")),
+            };
         };
         let name = path.file_name().unwrap_or_default();
         let place = EntryAt::new(self.parent(path.parent().unwrap_or(Path::new("")))?, name);
@@ -225,6 +224,7 @@ impl<'a> Extractor<'a> {
                 metadata.apply(&file)?;
             }
             Kind::Symlink => {
+                self.forget_directories(&path);
                 let target = Path::new(OsStr::from_bytes(&member.link));
                 self.create(&place, || place.create_symlink(target, &metadata))?;
             }
@@ -255,28 +255,28 @@ impl<'a> Extractor<'a> {
     }
 
     fn metadata(&self, member: &Member) -> Metadata {
-        let xattrs = member.xattrs.iter().filter(|(name, _)| is_allowed_xattr(name));
         Metadata {
             owner: self.options.set_owners.then_some((member.uid, member.gid)),
             mode: member.mode,
-            mtime: (member.mtime.0, member.mtime.1.into()),
-            xattrs: xattrs
-                .map(|(name, value)| (OsString::from_vec(name.clone()), value.clone()))
-                .collect(),
+            mtime: match self.options.is_layer {
+                true => attributes::layer_mtime(member),
+                false => (member.mtime.0, member.mtime.1.into()),
+            },
+            xattrs: match self.options.is_layer {
+                true => attributes::xattrs(member, is_layer_xattr),
+                false => attributes::xattrs(member, is_allowed_xattr),
+            },
         }
     }
 
-    /// Handles the member `.`.
-    fn destination(&mut self, member: &Member) -> Result<(), Failure> {
-        if member.kind != Kind::Directory {
-            return Err(Failure::Unsafe("the root must be a directory"));
+    /// Drops the final metadata of the directories at and below `path`. If a symlink replaces them, their paths lead to others.
+    fn forget_directories(&mut self, path: &Path) {
+        while let Some((directory, _)) = self.directories.range(path.to_path_buf()..).next()
+            && directory.starts_with(path)
+        {
+            let directory = directory.clone();
+            self.directories.remove(&directory);
         }
-        if self.options.is_layer {
-            let path = self.options.destination.clone();
-            let place = EntryAt::new(self.parent(&path)?, OsStr::new("."));
-            self.directory(&place, path, self.metadata(member))?;
-        }
-        Ok(())
     }
 
     /// Creates a non-directory. Conflicts are rare, so they are detected by attempting the creation.
@@ -316,14 +316,26 @@ impl<'a> Extractor<'a> {
                 whiteout::set_opaque(place)?;
             }
         }
+        // A default ACL is set last, so that the attributes of a file depend only on its own member.
+        let (default_acl, xattrs): (Vec<_>, Vec<_>) = metadata
+            .xattrs
+            .iter()
+            .cloned()
+            .partition(|(name, _)| name == XATTR_DEFAULT_ACL);
         let last = Metadata {
             mode: metadata.mode,
             mtime: metadata.mtime,
+            xattrs: default_acl,
             ..Metadata::default()
         };
         self.directories.insert(path, last);
         let mode = metadata.mode | OWNER_BITS;
-        Metadata { mode, ..metadata }.apply(place.open_directory()?)
+        Metadata {
+            mode,
+            xattrs,
+            ..metadata
+        }
+        .apply(place.open_directory()?)
     }
 
     fn hard_link(&mut self, place: &EntryAt, target: &[u8]) -> Result<(), Failure> {

@@ -28,9 +28,11 @@ pub use copy::{CopyMode, copy_tree};
 #[cfg(target_os = "linux")]
 pub use entry_at::{EntryAt, Metadata, ensure_directory};
 #[cfg(target_os = "linux")]
+pub use extract::attributes::is_allowed_xattr;
+#[cfg(target_os = "linux")]
 pub use extract::whiteout::{WHITEOUT_OPAQUE, WHITEOUT_PREFIX, XATTR_OPAQUE};
 #[cfg(target_os = "linux")]
-pub use extract::{ExtractError, ExtractOptions, ExtractStats, Extractor, Overwrite, clean, is_allowed_xattr};
+pub use extract::{ExtractError, ExtractOptions, ExtractStats, Extractor, Overwrite, clean};
 #[cfg(target_os = "linux")]
 pub use gantry_sys::path::Resolve;
 pub use pack::Packing;

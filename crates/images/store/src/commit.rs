@@ -171,12 +171,7 @@ impl Store {
     /// # Errors
     /// Fails if a layer is not unpacked.
     pub fn chain_dirs(&self, top: Digest) -> Result<Vec<PathBuf>> {
-        let chain = self.chain(top)?;
-        Ok(chain
-            .iter()
-            .rev()
-            .map(|(chain, _)| self.blobs.layer_path(*chain))
-            .collect())
+        self.lower_dirs(self.chain(top)?.into_iter().map(|(chain, _)| chain))
     }
 
     /// Returns the diff IDs of a chain, base layer first.

@@ -138,8 +138,9 @@ impl Store {
             let manifest = Manifest::parse(image, &self.blobs.read_document(image)?)?;
             self.unpack_missing(plan(&manifest.layers, &self.config(image)?.diff_ids))?;
         }
+        let dirs = self.lower_dirs(chain.iter().copied())?;
         drop(pinned);
-        Ok(chain.iter().rev().map(|chain| self.blobs.layer_path(*chain)).collect())
+        Ok(dirs)
     }
 
     /// Returns the chain ID of an image's topmost layer, which is the base for builds from it. Unpacks the image if

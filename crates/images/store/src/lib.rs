@@ -30,6 +30,7 @@ mod layers;
 mod lease;
 pub mod limits;
 mod load;
+mod lower_dirs;
 mod manifests;
 mod open_uploads;
 mod pipeline;

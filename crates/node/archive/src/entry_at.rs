@@ -25,7 +25,7 @@ use rustix::fs::{XattrFlags, fsetxattr, lgetxattr, llistxattr, lsetxattr};
 use crate::xattr;
 
 /// The mode of implicitly created parent directories.
-const IMPLIED_DIRECTORY_MODE: u32 = 0o755;
+pub(crate) const IMPLIED_DIRECTORY_MODE: u32 = 0o755;
 
 /// Metadata applied to a file after its creation.
 #[derive(Debug, Clone, Default)]

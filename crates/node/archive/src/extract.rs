@@ -1,6 +1,7 @@
 //! The tar extractor behind image layers, `cp` in both directions, `ADD`, build contexts and build outputs.
 
 pub(crate) mod attributes;
+pub(crate) mod implied;
 pub(crate) mod whiteout;
 
 use std::collections::BTreeMap;
@@ -51,7 +52,8 @@ pub struct ExtractOptions {
     pub set_owners: bool,
     /// The owner of directories that the archive implies but does not list; the current user if `None`.
     pub implied_owner: Option<(u32, u32)>,
-    /// The archive is an image layer: whiteouts are converted, and ACLs are kept.
+    /// The archive is an image layer: whiteouts are converted, ACLs are kept, and implied directories are left to
+    /// [`crate::inherit_directories`].
     pub is_layer: bool,
 }
 
@@ -247,7 +249,10 @@ impl<'a> Extractor<'a> {
         {
             return Ok(Rc::clone(directory));
         }
-        let (directory, created) = ensure_directory(self.root, path, self.options.resolve, self.options.implied_owner)?;
+        let (directory, created) = match self.options.is_layer {
+            true => implied::ensure_marked(self.root, path, self.options.resolve)?,
+            false => ensure_directory(self.root, path, self.options.resolve, self.options.implied_owner)?,
+        };
         self.stats.entries += created;
         let directory = Rc::new(directory);
         self.cached_parent = Some((path.to_path_buf(), Rc::clone(&directory)));
@@ -315,6 +320,8 @@ impl<'a> Extractor<'a> {
                 // The whiteout hid the directory of a lower layer, whose content must stay hidden.
                 whiteout::set_opaque(place)?;
             }
+        } else if self.options.is_layer {
+            implied::unmark(place)?;
         }
         // A default ACL is set last, so that the attributes of a file depend only on its own member.
         let (default_acl, xattrs): (Vec<_>, Vec<_>) = metadata

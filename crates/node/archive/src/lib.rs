@@ -30,6 +30,8 @@ pub use entry_at::{EntryAt, Metadata, ensure_directory};
 #[cfg(target_os = "linux")]
 pub use extract::attributes::is_allowed_xattr;
 #[cfg(target_os = "linux")]
+pub use extract::implied::{has_pending_directories, inherit_directories};
+#[cfg(target_os = "linux")]
 pub use extract::whiteout::{WHITEOUT_OPAQUE, WHITEOUT_PREFIX, XATTR_OPAQUE};
 #[cfg(target_os = "linux")]
 pub use extract::{ExtractError, ExtractOptions, ExtractStats, Extractor, Overwrite, clean};

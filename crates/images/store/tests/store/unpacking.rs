@@ -186,6 +186,37 @@ fn mounted_layers_match_docker_semantics() {
 }
 
 #[test]
+fn implied_directories_have_the_attributes_of_the_layers_below() {
+    let world = TestStore::new();
+    let mut tmp = header(EntryType::Directory, "tmp", "");
+    tmp.set_mode(0o1777);
+    tmp.set_uid(1000);
+    let layers = [
+        TarBuilder::default()
+            .pax(&[("SCHILY.xattr.user.note", b"1")])
+            .raw(&mut tmp, b"")
+            .end(),
+        TarBuilder::default().file("tmp/first", "").end(),
+        TarBuilder::default().file("tmp/second", "").end(),
+    ];
+    let images = world.store.load(docker_archive("three", &layers).as_slice());
+    let image = images.expect("valid archive")[0].digest;
+    let tmp = world.store.unpack(image).expect("valid layers")[0].join("tmp");
+    let found = fs::metadata(&tmp).expect("the directory");
+    assert_eq!((found.mode() & 0o7777, found.uid()), (0o1777, 1000));
+    assert_eq!(xattr(&tmp, "user.note"), Some(b"1".to_vec()));
+
+    // A copy of the layer keeps nothing of its former parents.
+    let lease = world.store.lease_in_memory(gantry_model::DurationMs::secs(60));
+    let top = world.store.top_layer(image).expect("unpacked").expect("a layer");
+    let rebased = world.store.rebase_layer(&lease, top, None).expect("rebased");
+    let tmp = world.store.chain_dirs(rebased).expect("unpacked")[0].join("tmp");
+    let found = fs::metadata(&tmp).expect("the directory");
+    assert_eq!((found.mode() & 0o7777, found.uid()), (0o755, 0));
+    assert_eq!(xattr(&tmp, "user.note"), None);
+}
+
+#[test]
 fn compression_does_not_affect_the_unpacked_tree() {
     let plain = TarBuilder::default().file("a/b", "content").end();
     let mut trees = Vec::new();

@@ -1,0 +1,171 @@
+//! Directories that a layer implies but does not list. As in containerd, they get the attributes that the lower layers give them.
+//!
+//! For example, a layer with only `tmp/seed` must not change `/tmp` from 1777 to 0755, but overlayfs shows the topmost directory. The
+//! lower layers may not exist yet during the extraction, which therefore only marks `tmp` and the layer's root. Later,
+//! [`inherit_directories`] copies the attributes, and stamps the root to record that.
+//!
+//! **Invariant:** only directories are changed, and the result does not depend on earlier runs, whether complete or not.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use gantry_sys::path::{Kind, Resolve, kind_of, proc_path};
+use gantry_sys::tree::{Entry, Visit, open_directory, walk};
+use nix::errno::Errno;
+use nix::fcntl::OFlag;
+use nix::sys::stat::fstat;
+use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr, lgetxattr};
+
+use super::attributes::is_layer_xattr;
+use crate::entry_at::{EntryAt, IMPLIED_DIRECTORY_MODE, Metadata};
+use crate::xattr;
+
+/// Marks an implied directory, and holds the stamp on the root of a layer that has any. Overlayfs neither shows nor copies attributes
+/// with this prefix, and no archive can set them.
+const XATTR_IMPLIED: &str = "trusted.overlay.gantry.implied";
+
+/// What an implied directory inherits.
+#[derive(PartialEq, Eq)]
+struct Attributes {
+    owner: (u32, u32),
+    mode: u32,
+    xattrs: Vec<(OsString, Vec<u8>)>,
+}
+
+impl Attributes {
+    fn read(directory: &Rc<OwnedFd>) -> io::Result<Self> {
+        let status = fstat(directory)?;
+        let mut xattrs = EntryAt::new(Rc::clone(directory), OsStr::new(".")).xattrs()?;
+        xattrs.retain(|(name, _)| is_layer_xattr(name.as_bytes()));
+        Ok(Self {
+            owner: (status.st_uid, status.st_gid),
+            mode: status.st_mode & 0o7777,
+            xattrs,
+        })
+    }
+
+    /// Returns the attributes of a directory in `parent` that no lower layer has.
+    fn default_in(parent: BorrowedFd<'_>) -> io::Result<Self> {
+        let status = fstat(parent)?;
+        let inherits_group = status.st_mode & nix::libc::S_ISGID != 0;
+        Ok(Self {
+            owner: (0, if inherits_group { status.st_gid } else { 0 }),
+            mode: IMPLIED_DIRECTORY_MODE,
+            xattrs: Vec::new(),
+        })
+    }
+}
+
+/// Like [`crate::ensure_directory`], but marks the new directories instead of setting their attributes.
+pub(super) fn ensure_marked(root: BorrowedFd<'_>, path: &Path, resolve: Resolve) -> io::Result<(OwnedFd, u64)> {
+    let mut count = 0;
+    let directory = resolve.ensure(root, path, Kind::Directory, |created| {
+        count += 1;
+        mark(created).map_err(|error| Errno::from_raw(error.raw_os_error()))
+    })?;
+    if count > 0 {
+        mark(root)?;
+    }
+    match kind_of(&directory)? {
+        Kind::Directory => Ok((directory, count)),
+        Kind::File => Err(Errno::ENOTDIR.into()),
+    }
+}
+
+fn mark(directory: impl AsFd) -> rustix::io::Result<()> {
+    fsetxattr(directory, XATTR_IMPLIED, b"y", XattrFlags::empty())
+}
+
+/// Records that the layer lists a directory after all.
+pub(super) fn unmark(directory: &EntryAt) -> io::Result<()> {
+    match fremovexattr(directory.open_directory()?, XATTR_IMPLIED) {
+        Ok(()) | Err(rustix::io::Errno::NODATA | rustix::io::Errno::OPNOTSUPP) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Returns the value of the mark that `read` reads, if there is one.
+fn read_mark(read: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> io::Result<Option<Vec<u8>>> {
+    match xattr::value(read) {
+        Ok(value) => Ok(Some(value)),
+        Err(rustix::io::Errno::NODATA | rustix::io::Errno::OPNOTSUPP) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Returns whether a layer has implied directories for which [`inherit_directories`] has not completed with this `stamp`.
+///
+/// # Errors
+/// Returns the OS error.
+pub fn has_pending_directories(layer: &Path, stamp: &str) -> io::Result<bool> {
+    let found = read_mark(|buffer| lgetxattr(layer, XATTR_IMPLIED, buffer))?;
+    Ok(found.is_some_and(|found| found != stamp.as_bytes()))
+}
+
+/// Sets the owners, modes and extended attributes of a layer's implied directories from the layers `lower`, topmost first, whose own
+/// directories must not be pending. Nothing is synced.
+///
+/// # Errors
+/// Returns the OS error.
+pub fn inherit_directories(layer: &Path, lower: &[PathBuf], stamp: &str) -> io::Result<()> {
+    let root = File::open(layer)?;
+    let lower = lower.iter().map(File::open).collect::<io::Result<Vec<File>>>()?;
+    walk(&root, |entry| match entry.visit {
+        Visit::Enter => inherit(entry, &lower),
+        Visit::Leave | Visit::Leaf => Ok(()),
+    })?;
+    // The stamp only saves the next walk, so a full disk need not fail a start.
+    let _ = fsetxattr(&root, XATTR_IMPLIED, stamp.as_bytes(), XattrFlags::empty());
+    Ok(())
+}
+
+fn inherit(entry: &Entry<'_>, lower: &[File]) -> io::Result<()> {
+    let directory = Rc::new(open_directory(entry.parent, entry.name)?);
+    if read_mark(|buffer| fgetxattr(&directory, XATTR_IMPLIED, buffer))?.is_none() {
+        return Ok(());
+    }
+    let source = find_directory(lower, entry.path)?.map(Rc::new);
+    // containerd copies the time too, and it remains if an opaque marker is the only member below the directory.
+    let times = match &source {
+        Some(source) if std::fs::read_dir(proc_path(&directory))?.next().is_none() => fstat(source)?,
+        Some(_) | None => *entry.status,
+    };
+    let mtime = (times.st_mtime, times.st_mtime_nsec);
+    let wanted = match &source {
+        Some(source) => Attributes::read(source)?,
+        None => Attributes::default_in(entry.parent)?,
+    };
+    let current = Attributes::read(&directory)?;
+    if current == wanted && mtime == (entry.status.st_mtime, entry.status.st_mtime_nsec) {
+        return Ok(());
+    }
+    for (name, _) in &current.xattrs {
+        fremovexattr(&directory, name.as_os_str())?;
+    }
+    let metadata = Metadata {
+        owner: Some(wanted.owner),
+        mode: wanted.mode,
+        mtime,
+        xattrs: wanted.xattrs,
+    };
+    metadata.apply(&directory)
+}
+
+/// Opens `path` in the first layer that has it, unless it is no directory there. As in containerd, each layer is searched on its own:
+/// symlinks are followed within the layer, and opaque directories hide nothing.
+fn find_directory(layers: &[File], path: &Path) -> io::Result<Option<OwnedFd>> {
+    for layer in layers {
+        match Resolve::InRoot.open(layer, path, OFlag::O_RDONLY | OFlag::O_DIRECTORY) {
+            Ok(directory) => return Ok(Some(directory)),
+            Err(Errno::ENOENT) => {}
+            Err(Errno::ENOTDIR | Errno::ELOOP | Errno::ENAMETOOLONG) => break,
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(None)
+}

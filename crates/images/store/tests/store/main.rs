@@ -4,6 +4,7 @@
 mod attacks;
 mod building;
 mod collecting;
+mod containerd;
 mod crash;
 mod fixtures;
 mod hostile;

@@ -323,7 +323,9 @@ impl<W: Write> TarWalker<W> {
             self.hard_links.insert(id, path.to_vec());
             return Ok(false);
         };
-        self.begin(path, Kind::HardLink, &first, found, &Attributes::new())?;
+        // containerd sets the owner again for each link, which clears the file's capabilities unless the link repeats them.
+        let (xattrs, _) = self.attributes(path, found)?;
+        self.begin(path, Kind::HardLink, &first, found, &xattrs)?;
         Ok(true)
     }
 

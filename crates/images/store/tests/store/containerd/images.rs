@@ -12,7 +12,7 @@ use gantry_model::{Digest, Timestamp};
 use tar::EntryType;
 
 use super::run;
-use crate::fixtures::{TarBuilder, gzip, header, sha256, zstd};
+use crate::fixtures::{TarBuilder, TestStore, gzip, header, sha256, zstd};
 
 /// The members of three layers, base layer first, in the notation of [`append`].
 const CASES: &[(&str, [&str; 3])] = &[
@@ -179,6 +179,19 @@ pub fn real() -> Vec<Layer> {
     ];
     let tars = commands.map(|arguments| run(Command::new("tar").args(["-cC", "/"]).args(arguments.split(' '))));
     tars.into_iter().map(Layer::plain).collect()
+}
+
+/// Returns a base layer, and one that the store has written, in which a file with a capability has two names.
+pub fn exported() -> Vec<Layer> {
+    let world = TestStore::new();
+    let tar = TarBuilder::default()
+        .pax(&[("SCHILY.xattr.security.capability", CAPABILITY)])
+        .file("ping", "ping")
+        .hard_link("ping6", "ping");
+    let image = world.import(&tar.end(), "linked").expect("valid tar");
+    let mut exported = Vec::new();
+    world.store.export(image.digest, &mut exported).expect("exported");
+    vec![Layer::plain(one_file("base").end()), Layer::plain(exported)]
 }
 
 /// Appends `FILE`, `DIRECTORY/`, `SYMLINK->TARGET` or `HARD_LINK=TARGET` below the directory `case`, with an optional `,PROPERTY`.

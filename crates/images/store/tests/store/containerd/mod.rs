@@ -37,6 +37,7 @@ fn layers_give_the_same_files_as_in_containerd() {
         ("cases", images::cases()),
         ("generated", images::generated()),
         ("real", images::real()),
+        ("exported", images::exported()),
     ] {
         let reference = format!("example.test/{name}:1");
         let archive = oci_archive(&reference, &layers);

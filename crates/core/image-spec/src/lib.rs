@@ -13,7 +13,7 @@ use serde::{Deserialize, Deserializer};
 
 pub use config::{ConfigDocument, HealthcheckConfig, HistoryEntry, RootFs, RuntimeConfig};
 pub use descriptor::{CONFIG_DOCKER, CONFIG_OCI, Descriptor, INDEX_DOCKER, INDEX_OCI, MANIFEST_DOCKER, MANIFEST_OCI};
-pub use hashing::{HashingReader, HashingWriter, digest_of};
+pub use hashing::{Hasher, HashingReader, HashingWriter, digest_of};
 pub use platform::{Platform, PlatformError, host_architecture};
 
 /// Deserializes null as the default value, because builders write null for empty values.

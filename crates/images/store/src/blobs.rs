@@ -14,10 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::UNIX_EPOCH;
 
 use gantry_env::sync_dir;
-use gantry_image_spec::Descriptor;
-use gantry_image_spec::digest_of;
+use gantry_image_spec::{Descriptor, Hasher, digest_of};
 use gantry_model::{Digest, Timestamp};
-use sha2::{Digest as _, Sha256};
 
 use crate::error::{ImageError, Result};
 use crate::limits::DOCUMENT_BYTES_MAX;
@@ -74,7 +72,7 @@ impl StagedBlob {
 /// Writes content of unknown digest to `tmp/`.
 pub(crate) struct StageWriter {
     file: BufWriter<File>,
-    hasher: Sha256,
+    hasher: Hasher,
     start: Vec<u8>,
     staged: StagedBlob,
 }
@@ -91,7 +89,7 @@ impl StageWriter {
     /// Flushes and returns the staged file.
     pub(crate) fn finish(mut self) -> Result<StagedBlob> {
         self.file.flush().map_err(ImageError::io("write", &self.staged.path))?;
-        self.staged.digest = Digest::from_bytes(self.hasher.finalize().into());
+        self.staged.digest = self.hasher.digest();
         self.staged.compression = Compression::detect(&self.start);
         Ok(self.staged)
     }
@@ -165,7 +163,7 @@ impl Blobs {
         let file = File::create_new(&path).map_err(ImageError::io("create", &path))?;
         Ok(StageWriter {
             file: BufWriter::with_capacity(COPY_BUFFER_BYTES, file),
-            hasher: Sha256::new(),
+            hasher: Hasher::default(),
             start: Vec::with_capacity(4),
             staged: StagedBlob {
                 path,
@@ -350,18 +348,18 @@ impl Blobs {
                 found: size,
             });
         }
-        check_digest(&what, blob.digest, Digest::from_bytes(hasher.finalize().into()))?;
+        check_digest(&what, blob.digest, hasher.digest())?;
         drop(file);
         self.publish_file(path, blob.digest)
     }
 }
 
 /// Opens a partial download for appending, after hashing its content and passing it to `tee`.
-fn open_partial(path: &Path, digest: Digest, offset: u64, tee: &mut impl FnMut(&[u8])) -> Result<(File, Sha256)> {
+fn open_partial(path: &Path, digest: Digest, offset: u64, tee: &mut impl FnMut(&[u8])) -> Result<(File, Hasher)> {
     let error = |error| ImageError::io("open", path)(error);
     let mut options = OpenOptions::new();
     let file = options.read(true).append(true).create(true).open(path).map_err(error)?;
-    let mut hasher = Sha256::new();
+    let mut hasher = Hasher::default();
     if offset == 0 {
         file.set_len(0).map_err(ImageError::io("truncate", path))?;
         return Ok((file, hasher));

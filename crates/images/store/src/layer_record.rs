@@ -12,14 +12,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use gantry_env::read_checksummed;
-use gantry_image_spec::Descriptor;
-use gantry_image_spec::digest_of;
+use gantry_image_spec::{Descriptor, Hasher, digest_of};
 use gantry_model::Digest;
 use gantry_sys::path::Resolve;
 use gantry_sys::tree::{Visit, file_type, walk};
 use nix::sys::stat::SFlag;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 use crate::blobs::Blobs;
 use crate::document::to_json;
@@ -133,17 +131,17 @@ impl Blobs {
 
 /// Hashes the paths in a layer directory, and the content of its regular files.
 pub(crate) fn content_digest(directory: &Path) -> std::io::Result<Digest> {
-    let mut hasher = digest_io::IoWrapper(Sha256::new());
+    let mut hasher = Hasher::default();
     walk(fs::File::open(directory)?, |entry| -> std::io::Result<()> {
-        hasher.0.update(entry.path.as_os_str().as_bytes());
-        hasher.0.update([0]);
+        hasher.update(entry.path.as_os_str().as_bytes());
+        hasher.update(&[0]);
         if file_type(entry.status) == SFlag::S_IFREG {
             let file = Resolve::NoSymlinks.open_regular(entry.parent, Path::new(entry.name))?;
             std::io::copy(&mut fs::File::from(file), &mut hasher)?;
         }
         Ok(())
     })?;
-    Ok(Digest::from_bytes(hasher.0.finalize().into()))
+    Ok(hasher.digest())
 }
 
 /// Counts the entries and bytes of a layer directory, for comparison with its record.

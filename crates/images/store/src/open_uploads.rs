@@ -6,7 +6,7 @@ use std::fs::File;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use sha2::Sha256;
+use gantry_image_spec::Hasher;
 
 use crate::error::{ImageError, Result};
 
@@ -34,7 +34,7 @@ impl FromStr for UploadId {
 #[derive(Debug)]
 pub(crate) struct Upload {
     pub(crate) file: File,
-    pub(crate) hasher: Sha256,
+    pub(crate) hasher: Hasher,
     pub(crate) size: u64,
 }
 

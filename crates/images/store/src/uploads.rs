@@ -10,8 +10,8 @@ use std::io::{self, BufReader, Read, Write};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use gantry_image_spec::Hasher;
 use gantry_model::{ByteSize, Digest, DurationMs};
-use sha2::{Digest as _, Sha256};
 
 use crate::blobs::{check_digest, read_source};
 use crate::error::{ImageError, Result};
@@ -33,7 +33,7 @@ impl Store {
         let file = options.read(true).append(true).create_new(true).open(&path);
         let upload = Upload {
             file: file.map_err(ImageError::io("create", &path))?,
-            hasher: Sha256::new(),
+            hasher: Hasher::default(),
             size: 0,
         };
         self.uploads.lock().insert(id, Arc::new(Mutex::new(upload)));
@@ -92,7 +92,7 @@ impl Store {
     pub fn finish_upload(&self, lease: &Lease, id: UploadId, digest: Digest) -> Result<u64> {
         let upload = self.upload(id)?;
         let upload = upload.lock().unwrap_or_else(PoisonError::into_inner);
-        let found = Digest::from_bytes(upload.hasher.clone().finalize().into());
+        let found = upload.hasher.digest();
         if let Err(error) = check_digest(&format!("upload {id}"), digest, found) {
             self.cancel_upload(id)?;
             return Err(error);
@@ -166,12 +166,12 @@ impl Store {
             io::ErrorKind::NotFound => unknown(id),
             _ => ImageError::io("open", &path)(error),
         })?;
-        let mut hasher = digest_io::IoWrapper(Sha256::new());
+        let mut hasher = Hasher::default();
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, &file);
         let size = io::copy(&mut reader, &mut hasher).map_err(ImageError::io("read", &path))?;
         let upload = Arc::new(Mutex::new(Upload {
             file,
-            hasher: hasher.0,
+            hasher,
             size,
         }));
         uploads.insert(id, Arc::clone(&upload));

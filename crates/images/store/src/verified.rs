@@ -3,8 +3,8 @@
 use std::fs::File;
 use std::io::{self, Read};
 
+use gantry_image_spec::Hasher;
 use gantry_model::Digest;
-use sha2::{Digest as _, Sha256};
 
 use crate::error::{ImageError, Result};
 use crate::store::Store;
@@ -19,7 +19,7 @@ pub struct VerifiedReader {
     digest: Digest,
     size: u64,
     rest: u64,
-    hasher: Sha256,
+    hasher: Hasher,
 }
 
 impl VerifiedReader {
@@ -30,7 +30,7 @@ impl VerifiedReader {
     }
 
     fn check(&self) -> io::Result<()> {
-        let found = Digest::from_bytes(self.hasher.clone().finalize().into());
+        let found = self.hasher.digest();
         if found == self.digest {
             return Ok(());
         }
@@ -89,7 +89,7 @@ impl Store {
             digest,
             size,
             rest: size,
-            hasher: Sha256::new(),
+            hasher: Hasher::default(),
         };
         if size == 0 {
             reader.check().map_err(ImageError::io("read", &path))?;

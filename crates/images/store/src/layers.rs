@@ -88,7 +88,8 @@ impl StagedLayer<'_> {
     /// Extracts the decompressed tar from `plain` and moves the layer into place.
     pub(crate) fn extract(self, plain: impl Read) -> Result<()> {
         let what = format!("layer {}", self.layer.blob.digest);
-        let (found, extent) = unpack_layer(plain, &self.tmp, &what, Limits::layer(self.layer.blob.size))?;
+        let similar = self.store.open_similar_layers(&self.layer);
+        let (found, extent) = unpack_layer(plain, &self.tmp, &what, Limits::layer(self.layer.blob.size), similar)?;
         check_digest(&format!("{what} (decompressed)"), self.layer.diff_id, found)?;
         let blobs = &self.store.blobs;
         let _guard = self

@@ -40,6 +40,7 @@ mod rebase;
 mod receive;
 mod repair;
 mod save;
+mod similar;
 mod store;
 mod unpack;
 mod uploads;

@@ -4,6 +4,7 @@
 
 use std::fs::File;
 use std::io::Read;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use gantry_archive::{ExtractError, ExtractOptions, ExtractStats, Extractor, Overwrite, TarReader};
@@ -15,16 +16,17 @@ use crate::layer_record::{LayerStats, measure};
 use crate::limits::Limits;
 
 /// Unpacks the decompressed layer `plain` into the existing empty directory `target`. Returns the tar's digest and the
-/// directory's entry and byte counts.
+/// directory's entry and byte counts. Files may share their storage with those of the `similar` layers.
 pub(crate) fn unpack_layer(
     plain: impl Read,
     target: &Path,
     what: &str,
     limits: Limits,
+    similar: Vec<OwnedFd>,
 ) -> Result<(Digest, LayerStats)> {
     let root = File::open(target).map_err(ImageError::io("open", target))?;
     let mut hashing = HashingReader::new(plain);
-    let extracted = extract(TarReader::new(&mut hashing, limits), &root).map_err(|error| {
+    let extracted = extract(TarReader::new(&mut hashing, limits), &root, similar).map_err(|error| {
         let what = what.to_string();
         match error {
             ExtractError::Tar(source) => ImageError::Archive { what, source },
@@ -44,7 +46,11 @@ pub(crate) fn unpack_layer(
     Ok((hashing.digest(), extent))
 }
 
-fn extract(mut tar: TarReader<impl Read>, root: &File) -> std::result::Result<ExtractStats, ExtractError> {
+fn extract(
+    mut tar: TarReader<impl Read>,
+    root: &File,
+    similar: Vec<OwnedFd>,
+) -> std::result::Result<ExtractStats, ExtractError> {
     let options = ExtractOptions {
         overwrite: Overwrite::Anything,
         is_layer: true,
@@ -52,6 +58,7 @@ fn extract(mut tar: TarReader<impl Read>, root: &File) -> std::result::Result<Ex
     };
     let mut extractor = Extractor::new(root, options);
     tar.allow_missing_padding();
+    extractor.share_with(similar);
     while let Some(member) = tar.next_member()? {
         extractor.extract(&member, &mut tar)?;
     }

@@ -29,7 +29,7 @@ pub struct ImageUsage {
     pub last_used: Timestamp,
 }
 
-/// The disk usage of the store. Unpacked layers are counted by the size of their files.
+/// The disk usage of the store. Unpacked layers are counted by the size of their files, including those that they share.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreUsage {
     /// Usage per image, largest first.

@@ -2,6 +2,7 @@
 
 pub(crate) mod attributes;
 pub(crate) mod implied;
+mod shared;
 pub(crate) mod whiteout;
 
 use std::collections::BTreeMap;
@@ -149,6 +150,7 @@ pub struct Extractor<'a> {
     directories: BTreeMap<PathBuf, Metadata>,
     stats: ExtractStats,
     buffer: Vec<u8>,
+    other_layers: shared::OtherLayers,
 }
 
 impl<'a> Extractor<'a> {
@@ -161,6 +163,7 @@ impl<'a> Extractor<'a> {
             directories: BTreeMap::new(),
             stats: ExtractStats::default(),
             buffer: vec![0; COPY_BUFFER_BYTES],
+            other_layers: shared::OtherLayers::default(),
         }
     }
 
@@ -220,6 +223,9 @@ impl<'a> Extractor<'a> {
         match member.kind {
             Kind::Directory => self.directory(&place, path, metadata)?,
             Kind::HardLink => self.hard_link(&place, &member.link)?,
+            Kind::File if let Some(candidate) = self.other_layers.find(&path, member, &metadata) => {
+                self.shared_file(&place, member, &candidate, tar)?;
+            }
             Kind::File => {
                 let mut file = self.create(&place, || place.create_file())?;
                 self.write_data(member, &mut file, tar)?;

@@ -15,6 +15,7 @@ mod possession;
 mod registry;
 mod removal;
 mod round_trip;
+mod sharing;
 mod streaming;
 mod transfer;
 mod unpacking;

@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use gantry_image_store::{Descriptor, ImageError, ImageInfo, Lease, Store};
 use gantry_model::{Digest, DurationMs};
 
-use crate::fixtures::{TarBuilder, TestStore, docker_archive, gzip, names, tree, zstd};
+use crate::fixtures::{TarBuilder, TestStore, docker_archive, gzip, names, noise, tree, zstd};
 
 /// A reader that fails after a given number of bytes.
 struct FailingReader<R>(io::Take<R>);
@@ -32,15 +32,6 @@ impl Read for Pause {
         self.resumed.recv().map_err(io::Error::other)?;
         Ok(0)
     }
-}
-
-fn noise(size: usize, seed: u32) -> String {
-    let mut state = seed;
-    let mut next = || {
-        state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-        char::from(b' ' + (state >> 25) as u8 % 90)
-    };
-    (0..size).map(|_| next()).collect()
 }
 
 /// Returns a store with a two-layer image, and a store that has only its manifest and config.

@@ -1,0 +1,49 @@
+//! Guesses which unpacked layers have files in common with a new one, before any of its files is known.
+//!
+//! A rebuilt layer has nearly the size of its predecessor. A wrong guess costs only a failed lookup for each file.
+
+use std::fs::File;
+use std::os::fd::OwnedFd;
+
+use gantry_model::Digest;
+
+use crate::layers::LayerPlan;
+use crate::store::Store;
+
+/// A smaller blob is not worth reading the records of other layers, or another request to its source.
+const BLOB_BYTES_MIN: u64 = 1 << 20;
+/// The factor by which the blobs of similar layers may differ in size.
+const SIZE_RATIO_MAX: u64 = 4;
+const SIMILAR_LAYERS_MAX: usize = 4;
+
+impl Store {
+    /// Returns those of `chains` that are unpacked and resemble `layer`, the most similar first.
+    pub(crate) fn similar_layers(&self, layer: &LayerPlan, chains: Vec<Digest>) -> Vec<Digest> {
+        let Some(size) = layer.blob.size.filter(|size| *size >= BLOB_BYTES_MIN) else {
+            return Vec::new();
+        };
+        let mut ranked = Vec::new();
+        for chain in chains {
+            let Ok(record) = self.require_layer(chain) else {
+                continue;
+            };
+            let other_size = record.blob.and_then(|blob| blob.size).unwrap_or(0);
+            let has_other_files = record.diff_id != layer.diff_id;
+            if !has_other_files || size.max(other_size) / SIZE_RATIO_MAX <= size.min(other_size) {
+                ranked.push((has_other_files, size.abs_diff(other_size), chain));
+            }
+        }
+        ranked.sort_unstable();
+        ranked.truncate(SIMILAR_LAYERS_MAX);
+        ranked.into_iter().map(|(_, _, chain)| chain).collect()
+    }
+
+    /// Opens the layers with which `layer` may share files.
+    pub(crate) fn open_similar_layers(&self, layer: &LayerPlan) -> Vec<OwnedFd> {
+        let similar = self.similar_layers(layer, self.blobs.list_layers().unwrap_or_default());
+        let opened = similar
+            .into_iter()
+            .flat_map(|chain| File::open(self.blobs.layer_path(chain)));
+        opened.map(OwnedFd::from).collect()
+    }
+}

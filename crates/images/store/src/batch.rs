@@ -30,6 +30,8 @@ pub(crate) struct NewImage {
     /// Also register those manifests of an index that are only blobs so far. Anyone who can add an image can store a manifest as a
     /// blob, and have it name the content of others.
     pub(crate) trusts_members: bool,
+    /// Accept a layer that was assembled from a delta in place of its blob. Whoever adds an image from outside must present the blob.
+    pub(crate) accepts_assembled: bool,
 }
 
 impl NewImage {
@@ -41,6 +43,7 @@ impl NewImage {
             references,
             allow_artifact: false,
             trusts_members: false,
+            accepts_assembled: false,
         }
     }
 }
@@ -127,7 +130,7 @@ impl<'a> Batch<'a> {
         self.pin(digest);
         match Document::parse(digest, &self.store.blobs.read_document(digest)?)? {
             Document::Manifest(manifest) => {
-                let mut entry = self.entry(digest, &manifest, image.allow_artifact)?;
+                let mut entry = self.entry(digest, &manifest, image)?;
                 if digest == image.manifest {
                     entry.aliases.extend(&image.aliases);
                 }
@@ -155,6 +158,8 @@ impl<'a> Batch<'a> {
             references: Vec::new(),
             allow_artifact: true,
             trusts_members: image.trusts_members,
+            // Only trusted members are registered.
+            accepts_assembled: true,
         };
         let mut missing = None;
         for descriptor in &index.manifests {
@@ -181,12 +186,14 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    fn entry(&mut self, digest: Digest, manifest: &Manifest, allow_artifact: bool) -> Result<Entry> {
+    fn entry(&mut self, digest: Digest, manifest: &Manifest, image: &NewImage) -> Result<Entry> {
+        let allow_artifact = image.allow_artifact;
         let store = self.store;
         let mut missing = 0;
         for blob in manifest.blobs() {
             self.pin(blob.digest);
             match store.blobs.size(blob.digest) {
+                None if image.accepts_assembled && store.can_do_without(digest, blob.digest) => {}
                 None => missing += 1,
                 found if found != blob.size => {
                     return Err(ImageError::SizeMismatch {
@@ -268,5 +275,17 @@ impl Store {
     pub fn commit_image(&self, digest: Digest) -> Result<ImageInfo> {
         Batch::new(self).commit(vec![NewImage::named(digest, Vec::new())])?;
         self.info(digest)
+    }
+
+    /// Like [`Store::commit_image`], for an image of the cluster whose layers may have been assembled from deltas.
+    ///
+    /// # Errors
+    /// As [`Store::commit_image`].
+    pub fn commit_runnable(&self, digest: Digest) -> Result<()> {
+        let image = NewImage {
+            accepts_assembled: true,
+            ..NewImage::named(digest, Vec::new())
+        };
+        Batch::new(self).commit(vec![image]).map(drop)
     }
 }

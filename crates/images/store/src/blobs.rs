@@ -281,13 +281,13 @@ impl Blobs {
 
     /// Receives a blob starting at `offset`, which is either the end of the previous transfer or 0 to restart. Received
     /// data is kept for the next attempt if the source fails, and discarded if it is invalid. `tee` receives every byte
-    /// of the blob, including those from earlier transfers.
+    /// of the blob, including those from earlier transfers, once it is in the file at the given path.
     pub(crate) fn receive(
         &self,
         blob: &Descriptor,
         offset: u64,
         source: impl Read,
-        tee: impl FnMut(&[u8]),
+        tee: impl FnMut(&Path, &[u8]),
     ) -> Result<()> {
         let path = self.partial_path(blob.digest);
         let outcome = self.receive_into(&path, blob, offset, source, tee);
@@ -303,9 +303,14 @@ impl Blobs {
     }
 
     /// Receives a whole blob without using its partial download, which belongs to another transfer. A failure keeps nothing.
-    pub(crate) fn receive_separately(&self, blob: &Descriptor, source: impl Read) -> Result<()> {
+    pub(crate) fn receive_separately(
+        &self,
+        blob: &Descriptor,
+        source: impl Read,
+        tee: impl FnMut(&Path, &[u8]),
+    ) -> Result<()> {
         let path = self.tmp_path();
-        let outcome = self.receive_into(&path, blob, 0, source, |_| {});
+        let outcome = self.receive_into(&path, blob, 0, source, tee);
         // A no-op after the rename. A leftover is removed the next time the store is opened.
         let _ = fs::remove_file(&path);
         outcome
@@ -317,7 +322,7 @@ impl Blobs {
         blob: &Descriptor,
         offset: u64,
         mut source: impl Read,
-        mut tee: impl FnMut(&[u8]),
+        mut tee: impl FnMut(&Path, &[u8]),
     ) -> Result<()> {
         let what = format!("blob {}", blob.digest);
         let (mut file, mut hasher) = open_partial(path, blob.digest, offset, &mut tee)?;
@@ -339,7 +344,7 @@ impl Blobs {
             hasher.update(&buffer[..count]);
             file.write_all(&buffer[..count])
                 .map_err(ImageError::io("write", path))?;
-            tee(&buffer[..count]);
+            tee(path, &buffer[..count]);
         }
         if let Some(expected) = blob.size.filter(|expected| *expected != size) {
             return Err(ImageError::SizeMismatch {
@@ -355,7 +360,12 @@ impl Blobs {
 }
 
 /// Opens a partial download for appending, after hashing its content and passing it to `tee`.
-fn open_partial(path: &Path, digest: Digest, offset: u64, tee: &mut impl FnMut(&[u8])) -> Result<(File, Hasher)> {
+fn open_partial(
+    path: &Path,
+    digest: Digest,
+    offset: u64,
+    tee: &mut impl FnMut(&Path, &[u8]),
+) -> Result<(File, Hasher)> {
     let error = |error| ImageError::io("open", path)(error);
     let mut options = OpenOptions::new();
     let file = options.read(true).append(true).create(true).open(path).map_err(error)?;
@@ -379,7 +389,7 @@ fn open_partial(path: &Path, digest: Digest, offset: u64, tee: &mut impl FnMut(&
             return Ok((file, hasher));
         }
         hasher.update(bytes);
-        tee(bytes);
+        tee(path, bytes);
         let count = bytes.len();
         reader.consume(count);
     }

@@ -3,7 +3,7 @@
 //! **Invariant:** the file is replaced by an atomic rename, so a crash leaves either the old or the new version.
 //!
 //! **Invariant:** every tag points to an image or index in the catalog, and every image in the catalog has all its
-//! blobs.
+//! blobs, except those of layers that were assembled from a delta.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -153,6 +153,7 @@ impl Store {
                 extent,
                 blob: None,
                 built_locally: true,
+                is_assembled: false,
                 content: None,
             };
             self.blobs.install_layer(layer.upper, chain, &record, &self.boot_id)?;
@@ -237,11 +238,13 @@ impl Store {
         lease.retain(GcNode::Blob(blob.digest))?;
         let is_present = self.blobs.size(blob.digest).is_some();
         if !record.built_locally {
-            return if is_present {
-                Ok(Some(blob.clone()))
-            } else {
-                Err(ImageError::not_found("blob", blob.digest))
+            let stored = match is_present {
+                true => Some(blob.clone()),
+                false => self.other_source(record),
             };
+            let stored = stored.ok_or_else(|| ImageError::not_found("blob", blob.digest))?;
+            lease.retain(GcNode::Blob(stored.digest))?;
+            return Ok(Some(stored));
         }
         let has_requested_compression = blob.media_type == compression.to_compression().layer_media_type();
         Ok((is_present && has_requested_compression).then(|| blob.clone()))

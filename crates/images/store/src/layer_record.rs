@@ -4,7 +4,7 @@
 //! **Invariant:** both files are written before the directory is moved into place. A record without a directory is
 //! a harmless leftover.
 //!
-//! No operation waits for a layer to be synced. Every layer can be recreated from its blob or by its build step, so
+//! Only a layer from a delta is synced at once. Any other can be recreated from its blob or by its build step, so
 //! unsynced layers are simply dropped after a power loss.
 
 use std::fs;
@@ -50,6 +50,9 @@ pub(crate) struct LayerRecord {
     /// The layer was built on this node, so its blob can be regenerated from its directory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) built_locally: bool,
+    /// The layer was assembled from a delta, so its blob need not be on this node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_assembled: bool,
     /// The result of [`content_digest`]. It is added when the layer is synced, so that no start waits for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) content: Option<Digest>,

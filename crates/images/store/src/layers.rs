@@ -24,10 +24,9 @@ use crate::error::{ImageError, Result};
 use crate::keyed_lock::KeyedGuard;
 use crate::layer_record::{LayerRecord, LayerStats, chain_ids, content_digest, measure};
 use crate::limits::Limits;
-use crate::pipeline::{channel, pump};
+use crate::pipeline::with_decompressed;
 use crate::store::{Store, lookup};
 use crate::unpack::unpack_layer;
-use gantry_archive::compression::decompress;
 
 /// Maximum number of layers unpacked in parallel. More threads than CPUs help only while some wait for the disk.
 const PARALLEL_LAYERS_MAX: usize = 4;
@@ -49,6 +48,7 @@ impl LayerPlan {
             extent,
             blob: Some(self.blob.clone()),
             built_locally: false,
+            is_assembled: false,
             content: None,
         }
     }
@@ -75,6 +75,8 @@ pub(crate) struct StagedLayer<'a> {
     layer: LayerPlan,
     /// The layer's lock. A layer that is still being received takes it only for its installation, so a slow source blocks no other.
     guard: Option<KeyedGuard<'a>>,
+    /// The tar comes from a delta.
+    pub(crate) is_assembled: bool,
 }
 
 impl Drop for StagedLayer<'_> {
@@ -99,12 +101,11 @@ impl StagedLayer<'_> {
         if blobs.has_layer(self.layer.chain) {
             return Ok(());
         }
-        blobs.install_layer(
-            &self.tmp,
-            self.layer.chain,
-            &self.layer.record(extent),
-            &self.store.boot_id,
-        )
+        let record = LayerRecord {
+            is_assembled: self.is_assembled,
+            ..self.layer.record(extent)
+        };
+        blobs.install_layer(&self.tmp, self.layer.chain, &record, &self.store.boot_id)
     }
 }
 
@@ -225,16 +226,7 @@ impl Store {
                 false => self.check_diff_id(&layer),
             };
         };
-        let blob = self.blobs.open_blob(digest)?;
-        thread::scope(|scope| {
-            let (sender, plain) = channel();
-            scope.spawn(move || match decompress(blob) {
-                Ok((_, plain)) => pump(plain, &sender),
-                // The receiver is gone if unpacking has failed.
-                Err(error) => drop(sender.send(Err(error))),
-            });
-            staged.extract(plain)
-        })
+        with_decompressed(self.blobs.open_blob(digest)?, |plain| staged.extract(plain))
     }
 
     /// Recreates the missing or corrupt record of an unpacked layer.
@@ -273,6 +265,7 @@ impl Store {
             tmp: self.blobs.tmp_path(),
             layer,
             guard,
+            is_assembled: false,
         };
         create_layer_dir(&staged.tmp)?;
         Ok(staged)

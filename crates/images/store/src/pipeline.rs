@@ -3,6 +3,8 @@
 use std::io::{self, Read};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
+use gantry_archive::compression::decompress;
+
 /// Size of a chunk.
 pub(crate) const CHUNK_BYTES: usize = 128 << 10;
 /// Chunks buffered between two threads (2 MiB), enough to smooth out a mix of small and large files.
@@ -36,6 +38,19 @@ pub(crate) fn pump(mut source: impl Read, sender: &SyncSender<Chunk>) {
             Err(error) => return drop(sender.send(Err(error))),
         }
     }
+}
+
+/// Decompresses a blob on another thread while `consume` reads the result.
+pub(crate) fn with_decompressed<T>(blob: impl Read + Send, consume: impl FnOnce(ChunkReader) -> T) -> T {
+    std::thread::scope(|scope| {
+        let (sender, plain) = channel();
+        scope.spawn(move || match decompress(blob) {
+            Ok((_, plain)) => pump(plain, &sender),
+            // The receiver is gone if the consumer has failed.
+            Err(error) => drop(sender.send(Err(error))),
+        });
+        consume(plain)
+    })
 }
 
 /// Reads the chunks sent by the other thread. Reaches EOF when the sender is dropped.

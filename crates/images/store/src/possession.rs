@@ -12,8 +12,8 @@
 use std::io::{self, Read};
 
 use gantry_archive::compression::decompress;
-use gantry_image_spec::HashingReader;
-use gantry_model::Digest;
+use gantry_image_spec::{Descriptor, HashingReader, digest_of};
+use gantry_model::{Digest, ImageReference};
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 
 use crate::blobs::check_digest;
@@ -33,6 +33,33 @@ impl Store {
     #[must_use]
     pub fn is_from_registry(&self, blob: Digest, registry: &str) -> bool {
         self.has_mark(blob, &registry_mark(registry))
+    }
+
+    /// Records that a namespace has been given an unpacked image under this reference.
+    pub fn record_use(&self, image: Digest, namespace: &str, reference: &ImageReference) {
+        let mark = use_mark(namespace, reference);
+        if let Ok(info) = self.info(image)
+            && !self.has_mark(info.digest, &mark)
+        {
+            self.set_mark(info.digest, &mark);
+        }
+    }
+
+    /// Returns the image of the reference's repository that a namespace has used last on this node.
+    #[must_use]
+    pub fn previous_version(&self, namespace: &str, reference: &ImageReference) -> Option<Digest> {
+        let mark = use_mark(namespace, reference);
+        let images: Vec<Digest> = self.state().catalog.images.keys().copied().collect();
+        let used = images.into_iter().filter(|image| self.has_mark(*image, &mark));
+        used.max_by_key(|image| self.last_used(*image))
+    }
+
+    /// Returns a stored blob of the layer of `record`, which some image has in another compression.
+    pub(crate) fn other_source(&self, record: &LayerRecord) -> Option<Descriptor> {
+        let mut blobs = self.blobs.list_blobs().ok()?.into_iter();
+        let blob = blobs.find(|blob| self.is_known_source(*blob, record))?;
+        let media_type = self.blobs.compression(blob).ok()?.layer_media_type();
+        Some(Descriptor::new(media_type, blob, self.blobs.size(blob)?))
     }
 
     /// Returns whether `blob` is already known to decompress to the layer of `record`.
@@ -69,6 +96,12 @@ impl Store {
 
 fn registry_mark(registry: &str) -> String {
     format!("user.gantry.registry.{registry}")
+}
+
+fn use_mark(namespace: &str, reference: &ImageReference) -> String {
+    // The names together can exceed the 255 bytes of an attribute's name.
+    let user = digest_of(format!("{namespace} {}", reference.name()).as_bytes());
+    format!("user.gantry.used.{}", user.hex())
 }
 
 fn diff_id_mark(diff_id: Digest) -> String {

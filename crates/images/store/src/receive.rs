@@ -6,6 +6,8 @@
 //! discarded entirely. An interrupted layer is kept as a partial blob, as with [`Store::resume_blob`].
 
 use std::io::Read;
+use std::path::Path;
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
@@ -15,12 +17,12 @@ use gantry_model::Digest;
 use crate::config::ImageConfig;
 use crate::document::Manifest;
 use crate::error::{ImageError, Result};
+use crate::incoming::IncomingBlob;
 use crate::keyed_lock::KeyedGuard;
 use crate::layers::{LayerPlan, plan};
 use crate::lease::{GcNode, Lease};
-use crate::pipeline::{channel, pump};
+use crate::pipeline::with_decompressed;
 use crate::store::Store;
-use gantry_archive::compression::decompress;
 
 /// How long a transfer waits for another of the same blob before it receives a copy of its own. Any registry can list any blob, and
 /// send it as slowly as it likes.
@@ -41,43 +43,72 @@ impl Store {
         offset: u64,
         source: impl Read,
     ) -> Result<()> {
+        self.layer_of(image, blob.digest)?;
         lease.retain(GcNode::Blob(blob.digest))?;
-        let layer = self.layer_of(image, blob.digest)?;
-        lease.retain(GcNode::Layer(layer.chain))?;
-        let Some(_guard) = self.lock_partial(blob.digest, offset) else {
-            self.blobs.receive_separately(blob, source)?;
-            return self.unpack_received(layer);
-        };
-        if self.blobs.size(blob.digest).is_some() {
-            return self.unpack_received(layer);
-        }
-        if self.blobs.has_layer(layer.chain) {
-            return self.blobs.receive(blob, offset, source, |_| {});
-        }
-        let staged = self.stage_layer(layer, None)?;
+        let incoming = Arc::default();
         let (received, unpacked) = thread::scope(|scope| {
-            let (incoming, compressed) = channel();
-            let (decompressed, plain) = channel();
-            scope.spawn(move || match decompress(compressed) {
-                Ok((_, reader)) => pump(reader, &decompressed),
-                // The receiver is gone if unpacking has failed.
-                Err(error) => drop(decompressed.send(Err(error))),
-            });
-            let unpacking = scope.spawn(move || staged.extract(plain));
-            let mut is_unpacking = true;
-            let received = self.blobs.receive(blob, offset, source, |bytes| {
-                // Keep receiving: only the digest shows whether the layer or the transfer is at fault.
-                is_unpacking = is_unpacking && incoming.send(Ok(bytes.to_vec())).is_ok();
-            });
-            drop(incoming);
+            let unpacking = scope.spawn(|| self.unpack_incoming(lease, image, blob.digest, &incoming));
+            // Keep receiving if unpacking fails: only the digest shows whether the layer or the transfer is at fault.
+            let received = self.receive_blob(blob, offset, source, &incoming);
             (received, unpacking.join())
         });
         received?;
         unpacked.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
+    /// Like [`Store::resume_blob`], and lets the readers of `incoming` follow.
+    ///
+    /// # Errors
+    /// As [`Store::resume_blob`]. The readers then fail too.
+    pub fn receive_blob(
+        &self,
+        blob: &Descriptor,
+        offset: u64,
+        source: impl Read,
+        incoming: &IncomingBlob,
+    ) -> Result<()> {
+        let advance = |path: &Path, bytes: &[u8]| incoming.advance(path, bytes.len());
+        let guard = self.lock_partial(blob.digest, offset);
+        let received = match guard {
+            None => self.blobs.receive_separately(blob, source, advance),
+            Some(_) if self.blobs.size(blob.digest).is_some() => Ok(()),
+            Some(_) => self.blobs.receive(blob, offset, source, advance),
+        };
+        match (
+            &received,
+            self.blobs.open_blob(blob.digest),
+            self.blobs.size(blob.digest),
+        ) {
+            (Ok(()), Ok(file), Some(size)) => incoming.complete(file, size),
+            _ => incoming.abandon(),
+        }
+        received
+    }
+
+    /// Unpacks the layer `blob` of an image, whose manifest and config are present, as it arrives. The lease retains the layer.
+    ///
+    /// # Errors
+    /// Fails if the blob is not received intact, or as [`Store::unpack`].
+    pub fn unpack_incoming(
+        &self,
+        lease: &Lease,
+        image: Digest,
+        blob: Digest,
+        incoming: &Arc<IncomingBlob>,
+    ) -> Result<()> {
+        let layer = self.layer_of(image, blob)?;
+        lease.retain(GcNode::Layer(layer.chain))?;
+        if self.blobs.has_layer(layer.chain) {
+            return Ok(());
+        }
+        let staged = self.stage_layer(layer, None)?;
+        // The layer's record will name the blob as its source, and a decoder need not read to the verified end.
+        let verified_end = incoming.reader(u64::MAX);
+        with_decompressed(incoming.reader(0), |plain| staged.extract(plain.chain(verified_end)))
+    }
+
     /// Locks a blob's partial download. Returns `None` if another transfer is slow to release it, and this one does not need it.
-    pub(crate) fn lock_partial(&self, digest: Digest, offset: u64) -> Option<KeyedGuard<'_>> {
+    fn lock_partial(&self, digest: Digest, offset: u64) -> Option<KeyedGuard<'_>> {
         match offset {
             0 => self.blob_locks.lock_within(digest, TRANSFER_WAIT_MAX),
             _ => Some(self.blob_locks.lock(digest)),
@@ -86,14 +117,19 @@ impl Store {
 
     /// Returns the layer with this blob. If the image uses the blob several times, returns the lowest; the others are
     /// unpacked with the image.
-    fn layer_of(&self, image: Digest, blob: Digest) -> Result<LayerPlan> {
+    pub(crate) fn layer_of(&self, image: Digest, blob: Digest) -> Result<LayerPlan> {
+        let mut layers = self.layers_of(image)?.into_iter();
+        layers
+            .find(|layer| layer.blob.digest == blob)
+            .ok_or_else(|| ImageError::not_found("image layer", blob))
+    }
+
+    /// Returns the layers of an image that need not be in the catalog, base layer first.
+    pub(crate) fn layers_of(&self, image: Digest) -> Result<Vec<LayerPlan>> {
         let manifest = Manifest::parse(image, &self.blobs.read_document(image)?)?;
         manifest.require_image(image)?;
         let config = manifest.config.digest;
         let config = ImageConfig::parse(config, &self.blobs.read_document(config)?)?;
-        let mut layers = plan(&manifest.layers, &config.diff_ids).into_iter();
-        layers
-            .find(|layer| layer.blob.digest == blob)
-            .ok_or_else(|| ImageError::not_found("image layer", blob))
+        Ok(plan(&manifest.layers, &config.diff_ids))
     }
 }

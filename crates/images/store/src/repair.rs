@@ -40,6 +40,7 @@ impl Store {
             let image = NewImage {
                 allow_artifact: true,
                 trusts_members: true,
+                accepts_assembled: true,
                 ..NewImage::named(digest, Vec::new())
             };
             // It fails for the manifest of an unfinished transfer.

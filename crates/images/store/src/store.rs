@@ -13,8 +13,9 @@
 //! DIR/tmp/                 temporary files, cleared on open
 //! ```
 //!
-//! **Invariant:** every image in the catalog has all its blobs. Blobs are written before the catalog when adding an
-//! image, and deleted after it when removing one. At worst a crash leaves unused blobs, which [`Store::prune`] removes.
+//! **Invariant:** every image in the catalog has all its blobs, except those of layers that were assembled from a
+//! delta. Blobs are written before the catalog when adding an image,
+//! and deleted after it when removing one. At worst a crash leaves unused blobs, which [`Store::prune`] removes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
@@ -22,7 +23,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use gantry_env::{Env, System};
+use gantry_env::{Env, System, WriteOptions, write_checksummed};
 use gantry_image_spec::{Descriptor, Platform};
 use gantry_model::{ByteSize, Digest, DurationMs, ImageReference, Timestamp};
 use rustix::fs::{FlockOperation, flock};
@@ -33,9 +34,14 @@ use crate::catalog::Catalog;
 use crate::config::ImageConfig;
 use crate::document::Document;
 use crate::error::{ImageError, Result};
+use crate::incoming::IncomingBlob;
 use crate::keyed_lock::KeyedLock;
 use crate::lease::{GcNode, Lease, Leases};
 use crate::open_uploads::Uploads;
+use crate::recent_deltas::RecentDeltas;
+
+/// Replaces the boot ID in the marker of a layer that is durable, but whose files [`Store::sync_layers`] has yet to hash.
+const SYNCED: &str = "synced";
 
 /// Summary of an image in the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,6 +138,7 @@ pub struct Store {
     pub(crate) layer_locks: KeyedLock,
     pub(crate) uploads: Uploads,
     pub(crate) compressed_blobs: Mutex<CompressedBlobs>,
+    pub(crate) deltas: RecentDeltas,
     _lock: File,
 }
 
@@ -190,6 +197,7 @@ impl Store {
             layer_locks: KeyedLock::default(),
             uploads: Uploads::default(),
             compressed_blobs: Mutex::default(),
+            deltas: RecentDeltas::default(),
             _lock: lock,
         };
         store.drop_unsynced_layers()?;
@@ -423,13 +431,7 @@ impl Store {
     /// # Errors
     /// As [`Store::put_blob`]. Also fails for any other `offset`.
     pub fn resume_blob(&self, blob: &Descriptor, offset: u64, source: impl Read) -> Result<()> {
-        let Some(_guard) = self.lock_partial(blob.digest, offset) else {
-            return self.blobs.receive_separately(blob, source);
-        };
-        if self.blobs.size(blob.digest).is_some() {
-            return Ok(());
-        }
-        self.blobs.receive(blob, offset, source, |_| {})
+        self.receive_blob(blob, offset, source, &IncomingBlob::default())
     }
 
     /// Opens a blob without verification, for readers that check the digest themselves. Use [`Store::read_blob`] to
@@ -468,7 +470,7 @@ impl Store {
     /// Drops layers that were not yet synced when the host went down.
     fn drop_unsynced_layers(&self) -> Result<()> {
         for (chain, boot_id) in self.blobs.unsynced()? {
-            if boot_id == self.boot_id {
+            if boot_id == self.boot_id || boot_id == SYNCED {
                 continue;
             }
             tracing::info!(%chain, "dropping layer that was not synced before the last reboot");
@@ -477,6 +479,19 @@ impl Store {
             }
         }
         Ok(())
+    }
+
+    /// Makes one layer durable.
+    pub(crate) fn sync_layer(&self, chain: Digest) -> Result<()> {
+        self.sync_file_system()?;
+        let marker = self.blobs.unsynced_path(chain);
+        write_checksummed(&marker, SYNCED.as_bytes(), WriteOptions::PUBLIC).map_err(ImageError::io("write", &marker))
+    }
+
+    fn sync_file_system(&self) -> Result<()> {
+        let layers = self.blobs.layers_dir();
+        let directory = File::open(&layers).map_err(ImageError::io("open", &layers))?;
+        rustix::fs::syncfs(directory).map_err(|error| ImageError::io("sync", &layers)(error.into()))
     }
 
     /// Syncs all unpacked layers to disk, with the digests of their files. This is optional: a layer lost to a power failure is unpacked again. Called
@@ -492,9 +507,7 @@ impl Store {
         for (chain, _) in &unsynced {
             self.record_content_digest(*chain)?;
         }
-        let layers = self.blobs.layers_dir();
-        let sync = || -> io::Result<()> { Ok(rustix::fs::syncfs(File::open(&layers)?)?) };
-        sync().map_err(ImageError::io("sync", &layers))?;
+        self.sync_file_system()?;
         for (chain, _) in unsynced {
             // A concurrently removed layer has no marker.
             let _ = fs::remove_file(self.blobs.unsynced_path(chain));

@@ -163,7 +163,7 @@ impl Store {
         let Some(entry) = self.state().catalog.images.get(&digest).cloned() else {
             return Ok(None);
         };
-        let is_missing = |blob: &Digest| self.blobs.size(*blob).is_none();
+        let is_missing = |blob: &Digest| self.blobs.size(*blob).is_none() && !self.can_do_without(digest, *blob);
         let missing: Vec<_> = entry.blobs(digest).filter(is_missing).collect();
         if !missing.is_empty() {
             let references = self.state().catalog.references(digest);
@@ -187,7 +187,9 @@ impl Store {
     fn check_documents(&self, digest: Digest, entry: &crate::catalog::Entry) -> Result<()> {
         let (manifest, _) = self.manifest(digest)?;
         for blob in manifest.blobs() {
-            let found = self.blobs.size(blob.digest).unwrap_or(0);
+            let Some(found) = self.blobs.size(blob.digest) else {
+                continue;
+            };
             if blob.size.is_some_and(|size| size != found) {
                 return Err(ImageError::SizeMismatch {
                     what: format!("blob {}", blob.digest),

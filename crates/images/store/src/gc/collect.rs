@@ -14,6 +14,10 @@ use crate::error::{ImageError, Result};
 use crate::lease::GcNode;
 use crate::store::Store;
 
+/// How long after its last start an unused image without blobs is kept. The cluster knows only of complete copies, so `image rm` does
+/// not reach it. Two days cover a daily job.
+const ASSEMBLED_RETENTION: DurationMs = DurationMs::secs(48 * 3600);
+
 /// The thresholds of the garbage collector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GcPolicy {
@@ -93,6 +97,13 @@ impl Store {
             freed: self.remove_unused(&old)? + ByteSize(self.blobs.remove_partials(partial_cutoff)?),
             ..Removed::default()
         };
+        for info in self.list() {
+            if self.last_used(info.digest).after(ASSEMBLED_RETENTION) <= now && self.lacks_blobs(info.digest) {
+                let evicted = self.evict(info.digest, false, in_use)?;
+                removed.deleted.extend(evicted.deleted);
+                removed.freed += evicted.freed;
+            }
+        }
         if usage.excess(policy.high_percent) == 0 {
             return Ok(removed);
         }

@@ -6,6 +6,7 @@ mod building;
 mod collecting;
 mod containerd;
 mod crash;
+mod deltas;
 mod fixtures;
 mod hostile;
 mod inspecting;

@@ -574,7 +574,7 @@ fn without_references(info: &ImageInfo) -> api::ImageInfo {
 
 #[async_trait]
 impl Images for NodeImages {
-    async fn ensure(&self, container: &ContainerSpec) -> Result<ReadyImage, Failure> {
+    async fn ensure(&self, _namespace: &str, container: &ContainerSpec) -> Result<ReadyImage, Failure> {
         let reference = &container.image;
         let digest = match &container.image_digest {
             Some(digest) => digest.parse::<Digest>().map_err(|error| Failure {

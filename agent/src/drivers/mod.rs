@@ -359,8 +359,9 @@ pub(crate) async fn keep_layers(runtime: &dyn Runtime, item: &gantry_model::assi
 /// Makes images available on the node.
 #[async_trait]
 pub trait Images: Send + Sync + 'static {
-    /// Ensures that a container's image is ready, fetching it from another node if necessary.
-    async fn ensure(&self, container: &ContainerSpec) -> Result<ReadyImage, Failure>;
+    /// Ensures that a container's image is ready, fetching it from another node if necessary. `namespace` is the one that uses
+    /// the image, or empty. Dropping the future cancels it.
+    async fn ensure(&self, namespace: &str, container: &ContainerSpec) -> Result<ReadyImage, Failure>;
 
     /// Returns the digest that the tag of a container means now, or why that image cannot be had.
     async fn pull_at_start(&self, _replica: ReplicaId, container: &Container) -> Result<String, ApiError> {

@@ -161,7 +161,7 @@ async fn content(
     let container = &record.spec.container;
     let image = match ready {
         Some(image) => image,
-        None => context.shared.drivers.images.ensure(container).await?,
+        None => context.shared.drivers.images.ensure("", container).await?,
     };
     let owner = VolumeOwner {
         id: record.id,

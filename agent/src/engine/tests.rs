@@ -95,7 +95,11 @@ impl Agent {
     }
 
     async fn try_create(&self, spec: RunSpec) -> Result<ReplicaId, gantry_model::ApiError> {
-        let image = self.machine.ensure(&spec.container).await.expect("the image exists");
+        let image = self
+            .machine
+            .ensure("", &spec.container)
+            .await
+            .expect("the image exists");
         self.engine.create(spec, image).await.map(|(id, _)| id)
     }
 
@@ -105,7 +109,11 @@ impl Agent {
     }
 
     async fn run(&self, spec: RunSpec) -> ReplicaId {
-        let image = self.machine.ensure(&spec.container).await.expect("the image exists");
+        let image = self
+            .machine
+            .ensure("", &spec.container)
+            .await
+            .expect("the image exists");
         let container = self.engine.run(spec, image).await.expect("created");
         assert_eq!(container.state.error, "", "started");
         container.id

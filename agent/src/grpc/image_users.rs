@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use gantry_image_store::Store;
 use gantry_lifecycle::State;
-use gantry_model::assignment::ReplicaAssignment;
+use gantry_model::assignment::{NodeAssignment, ReplicaAssignment};
 use gantry_model::{ApiError, Digest, ImageReference};
 
 use super::NodeService;
@@ -38,10 +38,9 @@ pub(super) fn of_replicas(shared: &Shared, store: &Store) -> Result<BTreeSet<Dig
     });
     let started = active.clone().flat_map(|record| record.images.values());
     let started = started.filter_map(|image| image.digest);
-    // The record of a replica names a new image only once that has been fetched.
+    // A new replica has no record yet, and a record names a new image only once that has been fetched.
     let view = shared.cluster_view.load_full();
-    let changed = view.running().filter(|item| item.with_current_images().is_some());
-    let assigned: Vec<_> = changed.map(ReplicaAssignment::extended_spec).collect();
+    let assigned: Vec<_> = view.running().map(ReplicaAssignment::extended_spec).collect();
     let specs = active.map(|record| &record.item.spec).chain(&assigned);
     let containers = specs.flat_map(|spec| spec.containers());
     let containers: Vec<_> = containers.collect();
@@ -55,5 +54,26 @@ pub(super) fn of_replicas(shared: &Shared, store: &Store) -> Result<BTreeSet<Dig
     // A pinned reference may name an index, against which the image is checked at every start.
     let references = containers.iter().flat_map(|container| container.images());
     let pinned = references.filter_map(|(image, _)| image.parse::<ImageReference>().ok()?.digest());
-    Ok(digests.chain(project_files).chain(pinned).chain(started).collect())
+    let prepared = view.node.iter().flat_map(prepared_images);
+    Ok(digests
+        .chain(project_files)
+        .chain(pinned)
+        .chain(started)
+        .chain(prepared)
+        .collect())
+}
+
+/// Returns the images that the node fetches for replicas that it does not have yet.
+fn prepared_images(node: &NodeAssignment) -> Vec<Digest> {
+    let requested = node
+        .images_to_prepare
+        .iter()
+        .map(|request| (&request.digest, &request.image));
+    let of_moves = node.volume_moves.iter().flat_map(|assignment| &assignment.images);
+    let mut digests = Vec::new();
+    for (digest, image) in requested.chain(of_moves) {
+        digests.extend(digest.parse::<Digest>().ok());
+        digests.extend(image.parse::<ImageReference>().ok().and_then(|image| image.digest()));
+    }
+    digests
 }

@@ -75,6 +75,7 @@ pub(crate) fn gather(config: &AgentConfig) -> Result<NodeFacts, ApiError> {
         runs_server: config.runs_server,
         instance: crate::session::membership::instance(&config.data_dir),
         fences: true,
+        prepares_images: true,
         listen_port: Some(config.listen.port()).filter(|port| ![0, AGENT_PORT].contains(port)),
         ingress: [config.ingress.http, config.ingress.https]
             .into_iter()

@@ -64,17 +64,18 @@ impl Moves {
 
     /// Fetches and unpacks the images of the users, so that neither the time nor a failure of that adds to their downtime.
     pub(super) async fn fetch_images(&self, transfer: &Transfer, cancel: &CancellationToken) -> Result<(), ApiError> {
-        for (digest, image) in self
-            .assignment(transfer.id)
-            .into_iter()
-            .flat_map(|assignment| assignment.images)
-        {
+        let Some(assignment) = self.assignment(transfer.id) else {
+            return Ok(());
+        };
+        for (digest, image) in assignment.images {
             let container = ContainerSpec {
                 image,
                 image_digest: Some(digest),
                 ..ContainerSpec::default()
             };
-            let fetched = cancel.run_until_cancelled(self.images.ensure(&container)).await;
+            let fetched = cancel
+                .run_until_cancelled(self.images.ensure(&assignment.namespace, &container))
+                .await;
             let fetched = fetched.ok_or_else(|| conflict(transfer, "cancelled".to_string()))?;
             fetched.map_err(|failure| conflict(transfer, format!("failed to fetch an image: {}", failure.reason)))?;
         }

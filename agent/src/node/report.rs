@@ -8,7 +8,7 @@ use gantry_datapath::TunnelStatus;
 use gantry_model::assignment::NodeAssignment;
 use gantry_model::container::{AttachedContainer, network_id};
 use gantry_model::net::Ipv4Net;
-use gantry_model::object::{NODE_CONDITIONS_MAX, NodeCondition, NodeFacts};
+use gantry_model::object::{NODE_CONDITIONS_MAX, NodeCondition, NodeFacts, PreparedImage};
 use gantry_model::volume_copy::VolumeCopy;
 use gantry_model::volume_move::{MOVE_REPORTS_MAX, MoveReport};
 use gantry_model::{ByteSize, MoveId, Name, ReplicaId, Timestamp};
@@ -105,6 +105,8 @@ pub struct NodeDynamicInfo {
     pub missing_volumes: BTreeSet<String>,
     /// What the node has done for each move that it has a record of.
     pub volume_moves: BTreeMap<MoveId, MoveReport>,
+    /// The images that the node is asked to prepare, by namespace and digest, with the report once there is one.
+    pub prepared_images: BTreeMap<(Name, String), Option<PreparedImage>>,
     /// CDI device names.
     pub devices: Vec<String>,
     /// The destinations of the machine's own routes.
@@ -188,6 +190,7 @@ impl NodeDynamicInfo {
             reclaimed_copies: self.reclaimed_copies.clone(),
             missing_volumes: self.missing_volumes.clone(),
             volume_moves: self.volume_moves.values().take(MOVE_REPORTS_MAX).cloned().collect(),
+            prepared_images: self.prepared_images.values().flatten().cloned().collect(),
             routed_networks: self.routed_networks.clone(),
             floating_addresses: self.floating_addresses.clone(),
             devices: Some(self.devices.clone()),

@@ -3,6 +3,7 @@
 mod connections;
 mod drain;
 mod error;
+mod image_preparer;
 mod joins;
 mod prepare;
 mod project_files;

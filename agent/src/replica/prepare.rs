@@ -213,7 +213,11 @@ async fn prepare_content(
     let mut container = expand(item, &target.spec, node)?;
     let sockets = take_docker_sockets(&target.spec, &mut container);
     check_host_paths(&container.mounts).await?;
-    let image = shared.drivers.images.ensure(&container).await?;
+    let image = shared
+        .drivers
+        .images
+        .ensure(item.namespace.as_str(), &container)
+        .await?;
     let mut names = volumes::named(Some(&item.namespace), &container);
     names.push(anonymous_prefix(item.service, item.slot));
     shared.volume_gate.wait_for(&names).await;
@@ -227,7 +231,7 @@ async fn prepare_content(
     Values::current(shared, item)
         .resolve(&mut container)
         .map_err(PrepareError::blocked)?;
-    let mut others = mount_images(shared, &container).await?;
+    let mut others = mount_images(shared, item.namespace.as_str(), &container).await?;
     others.extend(sockets);
     for join in target.joins.iter() {
         if !join.kind.is_volumes() {
@@ -399,7 +403,7 @@ fn volume_owner(item: &ReplicaAssignment, container: &Container) -> VolumeOwner 
     }
 }
 
-async fn mount_images(shared: &Shared, container: &ContainerSpec) -> Result<Vec<ReadyMount>, Failure> {
+async fn mount_images(shared: &Shared, namespace: &str, container: &ContainerSpec) -> Result<Vec<ReadyMount>, Failure> {
     let mut mounts = Vec::new();
     for mount in container.image_mounts.iter() {
         if mount.target.starts_with(UNUSED_TARGET_PREFIX) {
@@ -410,7 +414,7 @@ async fn mount_images(shared: &Shared, container: &ContainerSpec) -> Result<Vec<
             image_digest: mount.image_digest.clone(),
             ..ContainerSpec::default()
         };
-        let layers = shared.drivers.images.ensure(&holder).await?.layers;
+        let layers = shared.drivers.images.ensure(namespace, &holder).await?.layers;
         let source = shared.drivers.volumes.mount_image(layers, mount.subpath.clone()).await;
         mounts.push(ReadyMount {
             target: mount.target.clone(),
@@ -474,7 +478,12 @@ async fn inherit(
                 .get(container.as_str())
                 .ok_or_else(|| missing(container))?;
             let mut spec = expand(&item, &other.spec, node)?;
-            let mut config = shared.drivers.images.ensure(&spec).await?.config;
+            let mut config = shared
+                .drivers
+                .images
+                .ensure(item.namespace.as_str(), &spec)
+                .await?
+                .config;
             let is_shared = |path: &str| {
                 other
                     .shared_mounts
@@ -522,7 +531,12 @@ async fn inherit(
                 namespace: None,
                 ..volume_owner(item, target)
             };
-            let mut config = shared.drivers.images.ensure(spec).await?.config;
+            let mut config = shared
+                .drivers
+                .images
+                .ensure(item.namespace.as_str(), spec)
+                .await?
+                .config;
             config.volumes.clear();
             let mut mounts = volumes.ensure(&owner, &mounts, &config).await?;
             mounts.extend(sockets.into_iter().map(socket_mount));

@@ -158,7 +158,7 @@ async fn install(
         image_digest: mount.image().cloned(),
         ..ContainerSpec::default()
     };
-    let image = shared.drivers.images.ensure(&holder).await?;
+    let image = shared.drivers.images.ensure(namespace.as_str(), &holder).await?;
     if image.config.labels.get(LABEL_PROJECT_NAMESPACE).map(String::as_str) != Some(namespace.as_str()) {
         return Err(Failure {
             reason: format!(

@@ -33,6 +33,7 @@ use crate::network::builder::NetworkBuilder;
 use crate::node::cluster_view::ClusterView;
 use crate::node::context::Shared;
 use crate::node::report::NodeDynamicInfo;
+use crate::replica::image_preparer::ImagePreparer;
 use crate::replica::worker::{Command, Worker, WorkerExit};
 use gantry_lifecycle::{AssignmentSet, Update};
 
@@ -89,6 +90,7 @@ pub(crate) struct Supervisor {
     shutdown: CancellationToken,
     set: AssignmentSet,
     network: NetworkBuilder,
+    images: ImagePreparer,
     epoch: u64,
     /// Whether the session's cluster was recovered recently.
     is_recovered: bool,
@@ -169,6 +171,7 @@ impl Supervisor {
             shutdown,
             set,
             network: NetworkBuilder::default(),
+            images: ImagePreparer::new(),
             epoch: 0,
             is_recovered: false,
             orphans: BTreeSet::new(),
@@ -321,6 +324,9 @@ impl Supervisor {
         }
         for id in delta.replicas_removed {
             self.remove_worker(id);
+        }
+        if let Some(node) = self.set.node() {
+            self.images.follow(&self.shared, &node.images_to_prepare);
         }
         let set = &self.set;
         self.shared.outbox.retain_removed(|id| set.replica(id).is_some());

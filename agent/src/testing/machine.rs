@@ -287,7 +287,7 @@ impl Runtime for FakeHost {
 
 #[async_trait]
 impl Images for FakeHost {
-    async fn ensure(&self, container: &ContainerSpec) -> Result<ReadyImage, Failure> {
+    async fn ensure(&self, _namespace: &str, container: &ContainerSpec) -> Result<ReadyImage, Failure> {
         let mut state = self.state();
         if state.image_failures > 0 {
             state.image_failures -= 1;

@@ -261,6 +261,7 @@ fn new_replica_request(state: &State, service: &Service) -> Request {
         avoid: Vec::new(),
         volumes_on: Vec::new(),
         volumes: demand_of_new_slot(state, service),
+        prepared_on: None,
         may_preempt: false,
     }
 }

@@ -44,6 +44,7 @@ mod options;
 mod outbound;
 mod pools;
 mod power;
+mod preparation;
 mod probes;
 mod pulls;
 mod registry;

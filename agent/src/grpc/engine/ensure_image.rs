@@ -66,7 +66,7 @@ pub(super) async fn image(
         }
         PullPolicy::Missing | PullPolicy::Every(_) | PullPolicy::Never | PullPolicy::Build => {}
     }
-    let ready = service.shared.drivers.images.ensure(&spec.container).await;
+    let ready = service.shared.drivers.images.ensure("", &spec.container).await;
     ready.map_err(|failure| ApiError::unavailable(String::new(), failure.reason))
 }
 

@@ -38,9 +38,10 @@ impl Worker {
     fn fetch(&mut self, index: usize, spec: Box<ContainerSpec>) {
         let shared = Arc::clone(&self.shared);
         let id = self.id();
+        let namespace = self.record.item.namespace.clone();
         let task = self.tasks.spawn_boxed(async move {
             tokio::time::sleep(SETTLE_TIME.to_std()).await;
-            while let Err(failure) = shared.drivers.images.ensure(&spec).await {
+            while let Err(failure) = shared.drivers.images.ensure(namespace.as_str(), &spec).await {
                 shared
                     .outbox
                     .warn(id, format!("keeps its earlier image: {}", failure.reason));

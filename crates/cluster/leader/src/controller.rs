@@ -10,6 +10,7 @@
 mod fast_path;
 mod live_acks;
 mod op_effects;
+mod preparation;
 mod quarantine;
 mod queue;
 mod statuses;
@@ -132,6 +133,8 @@ struct PassDecisions {
     replicas: Vec<ReplicaId>,
     /// Other objects that the cache has assumed.
     others: Vec<Key>,
+    /// The future successors whose nodes the pass has yet to predict.
+    successors: Vec<Request>,
     /// The services whose status is written.
     statuses: Vec<ServiceId>,
     /// The number of operations that were planned for `services`.
@@ -233,6 +236,7 @@ impl Controller {
             self.rebalancer.on_change(change);
             self.resizer.on_change(&state, change);
             self.mover.on_change(change);
+            self.pending.extend(preparation::events(&state, change));
             if let Key::Node(id) = change.key {
                 // A removed or down node no longer needs to acknowledge.
                 self.acknowledged = true;
@@ -685,6 +689,8 @@ impl Controller {
         let requests = LazyCell::new(|| by_replica().collect::<BTreeMap<ReplicaId, &Request>>());
         transaction.ops.reserve(unscheduled.len() + self.in_flight.len());
         let mut reasons = ExplanationCache::default();
+        let successors = std::mem::take(&mut self.decided.successors);
+        let mut spared = Vec::new();
         for decision in self
             .cache
             .place_with_backlog(unscheduled, self.work.backlog(), transaction.at)
@@ -698,9 +704,14 @@ impl Controller {
             };
             self.work.mark_unschedulable(request.service);
             if let Some(preemption) = self.cache.preempt(&self.state, request, transaction.at) {
-                transaction.ops.extend(preemption.ops(&self.state));
+                match preparation::delay_preemption(&self.state, request, &preemption, transaction) {
+                    true => spared.extend(preemption.victims),
+                    false => transaction.ops.extend(preemption.ops(&self.state)),
+                }
             }
         }
+        self.cache.restore(&self.state, &spared);
+        preparation::predict(&self.state, &mut self.cache, successors, unscheduled, transaction);
     }
 
     /// Plans one service and returns its scheduling requests. Returns `None` if the plan conflicts with an earlier one
@@ -753,6 +764,7 @@ impl Controller {
             }
         }
         transaction.ops.extend(plan.ops);
+        self.decided.successors.extend(plan.prepare);
         Some(plan.place)
     }
 }

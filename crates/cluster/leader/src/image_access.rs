@@ -256,6 +256,7 @@ pub fn may_fetch(state: &State, node: NodeId, digest: &str) -> bool {
     requested.is_needed_by_replica(state, node)
         || is_named(state, None, digest)
         || requested.is_needed_for_move(state, node)
+        || requested.is_to_be_prepared(state, node)
         || may_build_with(state, node, digest)
 }
 
@@ -295,6 +296,14 @@ impl RequestedImage<'_> {
             .into_iter()
             .flat_map(|assignment| assignment.images)
             .any(|(used, image)| self.with_indexes.contains(&used) || self.is_pinned_by(&image))
+    }
+
+    /// Returns whether the node has been asked to prepare the image for a replica that is expected there.
+    fn is_to_be_prepared(&self, state: &State, node: NodeId) -> bool {
+        state
+            .images_to_prepare(node)
+            .iter()
+            .any(|request| self.with_indexes.contains(&request.digest) || self.is_pinned_by(&request.image))
     }
 
     /// Returns whether a reference ends in the digest. The agent checks the image of such a reference against the index that it names.

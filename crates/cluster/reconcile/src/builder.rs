@@ -73,6 +73,8 @@ pub(crate) struct PlanBuilder<'a> {
     /// The room for new replicas. It may read the whole namespace, so it is computed on first use.
     allowance: Option<Allowance<'a>>,
     retired: BTreeSet<ReplicaId>,
+    /// The slots whose replicas keep serving until the nodes of their successors have the images.
+    pub(crate) unprepared: BTreeSet<Slot>,
     /// By revision, what further replicas of this plan do about the init containers that run once.
     initializations: BTreeMap<u32, Initialization>,
     /// See [`runnable_revisions`].
@@ -117,6 +119,7 @@ impl<'a> PlanBuilder<'a> {
             rejected,
             allowance: None,
             retired: BTreeSet::new(),
+            unprepared: BTreeSet::new(),
             initializations: BTreeMap::new(),
             runnable: runnable_revisions(service, by_slot.all().iter().copied()),
             holding_moves: view
@@ -556,6 +559,18 @@ impl<'a> PlanBuilder<'a> {
         self.plan.place.push(request);
     }
 
+    /// Requests a prediction of the node on which a replica of `revision` will replace this one.
+    pub(crate) fn predict_successor(&mut self, old: &Replica, revision: u32) {
+        let mut request = self.request(&Replica {
+            revision,
+            node: None,
+            extra: Default::default(),
+            ..old.clone()
+        });
+        request.prepared_on = None;
+        self.plan.prepare.push(request);
+    }
+
     pub(crate) fn finish_plan(mut self) -> ServicePlan {
         for quota in self.allowance.iter().flat_map(Allowance::charged) {
             let (unchanged, rewrite) = lock_quota(self.view.state, quota);
@@ -626,6 +641,7 @@ impl<'a> PlanBuilder<'a> {
             avoid,
             volumes_on,
             volumes,
+            prepared_on: predecessor::prepared_node(self.view.state, self.slot(slot), replica.revision),
             may_preempt: !self.was_preempted(replica) && replica.metadata().changes.node.is_none(),
         }
     }

@@ -10,9 +10,9 @@ use gantry_state::State;
 
 use crate::names::{display_name, not_serving_reason, warning};
 use crate::retry::job_failure;
-use crate::strategy;
 use crate::tally::Tally;
 use crate::verdict::{Verdict, suspended, verdict};
+use crate::{preparation_status, strategy};
 
 /// The progress of a service, without the deadlines and monitor periods of its status.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -69,7 +69,9 @@ fn progress_of(state: &State, service: &Service) -> ServiceProgress {
     let replicas: Vec<&Replica> = state.replicas_of(service.id).collect();
     let obstacle = match suspended(state, service) {
         Some(Verdict::Converged(_, why) | Verdict::Progressing(_, why) | Verdict::Failed(_, why)) => Some(why),
-        None => service.describe_pull(),
+        None => service
+            .describe_pull()
+            .or_else(|| preparation_status::failure(state, &replicas)),
     };
     ServiceProgress {
         wanted,
@@ -123,6 +125,7 @@ fn message(state: &State, service: &Service, replicas: &[&Replica], wanted: u32,
             not_serving_reason(replica)?
         ))
     });
+    let fetching = preparation_status::progress(state, replicas);
     let count = match ready.saturating_sub(updated) {
         _ if service.spec.mode.is_job() => format!("{updated} of {wanted} completed"),
         0 => format!("{ready} of {wanted} ready"),
@@ -142,7 +145,8 @@ fn message(state: &State, service: &Service, replicas: &[&Replica], wanted: u32,
     let first_warning = newest_first
         .iter()
         .find_map(|replica| Some(format!("{}: {}", display_name(state, replica), warning(replica)?)));
-    match (first_problem.filter(|_| updated < wanted).or(first_warning), failed) {
+    let obstacle = first_problem.filter(|_| updated < wanted);
+    match (fetching.or(obstacle).or(first_warning), failed) {
         (Some(first_problem), _) => format!("{count}; {first_problem}"),
         (_, Some(rollout)) => format!("{count}; the last update failed: {}", rollout.message),
         _ => count,

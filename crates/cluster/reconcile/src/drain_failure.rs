@@ -13,6 +13,9 @@ use crate::names::replica_object;
 pub fn drain_failure(state: &State, node: NodeId, now: Timestamp) -> Option<String> {
     let mut waiting = state.replicas_on(node).filter(|replica| replica.is_active());
     waiting.find_map(|old| {
+        if let Some(why) = crate::preparation_status::failure(state, &[old]) {
+            return Some(format!("{} cannot leave: {why}", replica_object(state, old)));
+        }
         let is_successor = |replica: &&Replica| replica.slot == old.slot && replica.created_at > old.created_at;
         let successors = state.replicas_of(old.service).filter(is_successor);
         let next = successors.max_by_key(|successor| successor.created_at)?;

@@ -86,6 +86,7 @@ fn request_of(state: &State, service: &Service, replica: &Replica) -> Option<(Re
         avoid: Vec::new(),
         volumes_on,
         volumes: demand,
+        prepared_on: None,
         may_preempt: false,
     };
     Some((request, claims))

@@ -10,7 +10,7 @@
 //!    `first_consumers`, `depends`, `released`, `revisions`, `peak_usage`, `quota_usage`, `resource_quotas`.
 //! 3. `builder`, which accumulates a plan and calls no policy.
 //! 4. Policies, which add to the plan. For one slot: `placement_status`, `eviction`, `fence`, `relocate`, `overlap`, `progress`,
-//!    `stage`, `slot`. For a service: `adoption`, `renumber`, `failures`, `rollout`, `window`, `job`, `cron`, `reap`, `drain`, `replicated`, `suspend`, `delete`.
+//!    `preparation`, `stage`, `slot`. For a service: `adoption`, `renumber`, `failures`, `rollout`, `window`, `job`, `cron`, `reap`, `drain`, `replicated`, `suspend`, `delete`.
 //! 5. `service`, where [`reconcile`] runs the policies in order.
 //!
 //! `status` (from `tally`, `verdict` and `deadlines`), `convergence`, `explain` and `invariant` report on the result.
@@ -69,6 +69,8 @@ mod placement_status;
 mod plan;
 mod pod_claims;
 mod predecessor;
+mod preparation;
+mod preparation_status;
 mod progress;
 mod quota_usage;
 mod reap;

@@ -88,6 +88,8 @@ pub struct ServicePlan {
     pub ops: Vec<Op>,
     /// Replicas to place in the same transaction, including those that `ops` creates.
     pub place: Vec<Request>,
+    /// Future successors whose nodes are to be predicted and stored with [`Op::Prepare`]. Each has the ID of the replica that it replaces.
+    pub prepare: Vec<Request>,
     /// When to reconcile again if nothing changes earlier.
     pub wake_at: Option<Timestamp>,
     /// Whether a ResourceQuota or a LimitRange has refused a replica. Reconcile again when they or the namespace's usage change.
@@ -101,7 +103,7 @@ impl ServicePlan {
     /// Whether there is nothing to do and nothing to place.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.ops.is_empty() && self.place.is_empty()
+        self.ops.is_empty() && self.place.is_empty() && self.prepare.is_empty()
     }
 }
 

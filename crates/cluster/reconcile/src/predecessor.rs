@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** the new service starts only when the replicas that have its volumes or its stable pod names have exited.
 
+use gantry_model::NodeId;
 use gantry_model::explain::{Blocker, Explanation, WaitReason};
 use gantry_model::object::{Replica, Service};
 use gantry_model::spec::ServiceSpec;
@@ -48,4 +49,13 @@ fn precedes(old: &Service, new: &Service) -> bool {
     let mut volumes = old.spec.local_volumes(&old.namespace);
     (old.spec.stateful.is_some() && old_names == new_names)
         || volumes.any(|volume| new.spec.local_volumes(&new.namespace).any(|other| other == volume))
+}
+
+/// Returns the node that prepares the images of `revision` for a slot with these replicas, unless it fails to.
+pub(crate) fn prepared_node(state: &State, replicas: &[&Replica], revision: u32) -> Option<NodeId> {
+    replicas.iter().rev().find_map(|replica| {
+        let preparation = replica.preparation()?;
+        let is_chosen = preparation.revision == revision && !preparation.is_fallback;
+        (is_chosen && state.preparation_failure(replica).is_none()).then_some(preparation.node)
+    })
 }

@@ -290,6 +290,12 @@ fn schedule(
         wait_or_pause(builder, rollout, config, &next);
         return Vec::new();
     }
+    if awaits_images(builder, &batch, config, slots.len()) {
+        batch.retain(|slot| slots.contains(&(*slot, SlotProgress::Waiting { serves: false })));
+        if batch.is_empty() {
+            return Vec::new();
+        }
+    }
     if batch.is_empty() && stage::hold(builder, rollout, config) {
         return Vec::new();
     }
@@ -310,6 +316,18 @@ fn schedule(
         rollout.batch_done_at = None;
     }
     batch
+}
+
+/// Whether a batch would stop a serving replica before the node of its successor has the images. `slots` is the number of all slots.
+fn awaits_images(builder: &PlanBuilder<'_>, batch: &[Slot], config: &UpdateConfig, slots: usize) -> bool {
+    let mut unprepared = batch
+        .iter()
+        .filter(|slot| builder.unprepared.contains(*slot))
+        .peekable();
+    unprepared.peek().is_some()
+        && (builder.is_exclusive()
+            || overlap::order(builder, config, slots) == UpdateOrder::StopFirst
+            || unprepared.any(|slot| builder.is_single_writer(*slot, builder.service.revision)))
 }
 
 /// Returns the batch size. A percentage refers to slots that were ever filled: half of a service that is still scaling

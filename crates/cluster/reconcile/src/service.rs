@@ -11,8 +11,8 @@ use crate::by_slot::ReplicasBySlot;
 use crate::desired::wanted;
 use crate::plan::{NoAcks, ServicePlan, View};
 use crate::{
-    adoption, cron, delete, drain, eviction, exposure, fence, job, orphans, placement_status, reap, replicated,
-    scheduling_gates, stage, suspend,
+    adoption, cron, delete, drain, eviction, exposure, fence, job, orphans, placement_status, preparation, reap,
+    replicated, scheduling_gates, stage, suspend,
 };
 
 /// Interval at which a service that takes part in an adoption is checked again.
@@ -50,6 +50,7 @@ pub fn reconcile(view: &View<'_>, service: ServiceId, ids: &mut dyn FnMut() -> R
         return builder.finish_plan();
     }
     let wanted = wanted(view.state, service);
+    preparation::advance(&mut builder, &wanted);
     if let Some(suspension) = service.suspension {
         suspend::advance(&mut builder, suspension);
         drain::finish_drained(&mut builder, &wanted);

@@ -11,6 +11,7 @@ use crate::budget::Disruption;
 use crate::builder::{Disposition, PlanBuilder};
 use crate::placement_status::{PlacementStatus, node_is_live, node_placement_status, placement_status};
 use crate::plan::Goal;
+use crate::preparation::may_stop_first;
 use crate::{backoff, budget, fence, overlap, relocate, stage, strategy};
 
 /// Whether an empty slot gets a replica.
@@ -187,7 +188,7 @@ fn hand_over(builder: &mut PlanBuilder<'_>, survivor: &Replica, current: &[&Repl
         let free = taken_over || !(old_replica.replica.is_endpoint() || is_needed);
         let blocks = (blocks_successor && builder.would_free_node(old_replica.replica, survivor.revision))
             || (!side_by_side && old_replica.stale && needs_its_capacity(builder, old_replica.replica, survivor));
-        if free || (blocks && builder.may_disrupt(old_replica.replica, old_replica.disruption())) {
+        if free || (blocks && may_stop_first(builder, old_replica.replica, old_replica.disruption())) {
             builder.retire(old_replica.replica, &old_replica.reason, Disposition::Stop);
         }
     }
@@ -282,7 +283,7 @@ fn replace(builder: &mut PlanBuilder<'_>, slot: Slot, replicas: &[&Replica], out
             // A replica of the goal revision that only has to move serves until its successor does.
             let goes_first =
                 old_replica.stale || !old_replica.replica.is_endpoint() || single_writer || builder.is_exclusive();
-            if goes_first && builder.may_disrupt(old_replica.replica, old_replica.disruption()) {
+            if goes_first && may_stop_first(builder, old_replica.replica, old_replica.disruption()) {
                 builder.retire(old_replica.replica, &old_replica.reason, Disposition::Stop);
             }
         }
@@ -343,7 +344,7 @@ fn moves_within_quota(builder: &mut PlanBuilder<'_>, outgoing: &Outgoing<'_>) ->
             replica: old.id,
             reason: None,
         });
-    } else if builder.may_disrupt(old, Disruption::Eviction) {
+    } else if may_stop_first(builder, old, Disruption::Eviction) {
         builder.retire(old, &outgoing.reason, Disposition::Stop);
     }
     true

@@ -12,7 +12,7 @@ use crate::names::{display_name, not_serving_reason};
 use crate::retry::job_failure;
 use crate::tally::Tally;
 use crate::unhealthy::is_kept_unhealthy;
-use crate::{depends, strategy};
+use crate::{depends, preparation_status, strategy};
 
 /// Consecutive rejections after which a slot counts as failed. The backoff reaches the third attempt after 15 s.
 const REJECTIONS_MAX: usize = 3;
@@ -55,6 +55,9 @@ pub(crate) fn verdict(state: &State, service: &Service, tally: &Tally<'_>) -> Ve
     }
     if let Some(failure) = job_failure(service) {
         return Verdict::Failed(ConditionReason::JobFailed, format!("the job failed: {failure}"));
+    }
+    if let Some(message) = preparation_status::failure(state, &tally.replicas) {
+        return Verdict::Failed(ConditionReason::ImagePullFailed, message);
     }
     let is_rolling = rollout.is_some_and(Rollout::is_running);
     let has_ended_for_good = service.spec.behavior.job_outcome_is_final() && service.job.ended.is_some();
@@ -120,6 +123,9 @@ pub(crate) fn is_migrating(state: &State, service: &Service, tally: &Tally<'_>) 
 fn pending_reason(state: &State, service: &Service, tally: &Tally<'_>) -> String {
     if tally.has_no_node(service) {
         return NO_ELIGIBLE_NODE.to_string();
+    }
+    if let Some(progress) = preparation_status::progress(state, &tally.replicas) {
+        return progress;
     }
     // An ordered rollout with limits also waits for old replicas.
     let awaits_old = service.spec.update.limits().is_some() && crate::stateful::is_ordered(service);

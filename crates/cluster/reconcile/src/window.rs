@@ -12,6 +12,7 @@ use gantry_model::spec::{Replacement, RolloutLimits, UpdateOrder};
 use crate::builder::{Disposition, PlanBuilder};
 use crate::desired::was_scaled_in;
 use crate::plan::Goal;
+use crate::preparation::may_stop_first;
 use crate::progress::is_old_and_alive;
 use crate::resource_quotas::Refusal;
 use crate::{budget, overlap, rollout, stateful, strategy, volumes};
@@ -50,6 +51,11 @@ pub(crate) fn goals(builder: &mut PlanBuilder<'_>, slots: &[Slot]) -> Option<Vec
     let stored = service.rollout.as_deref().filter(|rollout| rollout.is_running())?;
     let mut states: Vec<SlotState> = slots.iter().map(|slot| state_of(builder, *slot, stored)).collect();
     let may_recreate = limits.replacement == Replacement::Recreate && limits.partition == 0 && builder.gate.is_none();
+    if may_recreate && !builder.unprepared.is_empty() {
+        // No replica of the new revision may start beside the old ones.
+        let kept = slots.iter().map(|slot| (*slot, rollout::keep(builder, *slot, stored)));
+        return Some(kept.filter(|(_, goal)| goal.revision != stored.to).collect());
+    }
     if may_recreate && stop_old(builder, stored.to) {
         return Some(Vec::new());
     }
@@ -256,7 +262,7 @@ fn start_surging(builder: &mut PlanBuilder<'_>, states: &mut [SlotState], limits
         match serving_old(builder, state.slot) {
             None => {}
             Some(_) if doubled < surge => doubled += 1,
-            Some(old) if spare > 0 && builder.may_disrupt(old, budget::Disruption::Update) => {
+            Some(old) if spare > 0 && may_stop_first(builder, old, budget::Disruption::Update) => {
                 retire(builder, old);
                 state.is_available = false;
                 spare -= 1;
@@ -326,7 +332,7 @@ fn release_capacity(builder: &mut PlanBuilder<'_>, states: &[SlotState], limits:
         let lacks_quota = matches!(builder.refusal(state.slot, to), Some(Refusal::NoRoom(_)));
         if let Some(old) = old.filter(|_| spare > 0 && (lacks_quota || replicas.iter().any(is_blocked)))
             && builder.would_free_node(old, to)
-            && builder.may_disrupt(old, budget::Disruption::Update)
+            && may_stop_first(builder, old, budget::Disruption::Update)
         {
             retire(builder, old);
             spare -= 1;

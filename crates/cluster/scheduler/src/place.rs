@@ -477,6 +477,7 @@ fn same_group(first: &Request, two: &Request) -> bool {
         && (Arc::ptr_eq(&first.spec, &two.spec) || first.spec == two.spec)
         && first.avoid == two.avoid
         && first.volumes_on == two.volumes_on
+        && first.prepared_on == two.prepared_on
         && first.volumes == two.volumes
         && first.volumes.keys.is_empty()
         || std::ptr::eq(first, two)

@@ -1,6 +1,6 @@
 //! What-if queries: how many more replicas fit, and the impact of removing nodes.
 //!
-//! All queries run on a copy of the cache.
+//! All queries leave the cache as it was.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -81,6 +81,35 @@ impl SchedulerCache {
         }
     }
 
+    /// Returns the nodes that the successors of placed replicas would get if those were replaced one by one. Each request has the ID of
+    /// the replica that it replaces. Unlike the other queries, it does not copy the cache, because every rollout asks.
+    pub fn predict(&mut self, successors: &[Request], now: Timestamp) -> Vec<Option<NodeId>> {
+        let mut replaced = Vec::new();
+        let mut nodes = Vec::new();
+        for request in successors {
+            let labels = self.own_labels.remove(&(request.service, request.replica));
+            replaced.push((request, self.allocations.get(request.replica), labels));
+            self.remove_replica(request.replica);
+            let decision = self.place(std::slice::from_ref(request), now).pop();
+            nodes.push(
+                decision
+                    .and_then(|decision| decision.result.ok())
+                    .map(|binding| binding.node),
+            );
+        }
+        // In reverse, because a successor may have taken the address or the port of an earlier replica.
+        for (request, allocation, labels) in replaced.into_iter().rev() {
+            self.remove_replica(request.replica);
+            if let Some(allocation) = allocation {
+                self.hold(request.replica, allocation);
+            }
+            if let Some(labels) = labels {
+                self.own_labels.insert((request.service, request.replica), labels);
+            }
+        }
+        nodes
+    }
+
     /// Simulates removing these nodes and returns the impact per service. Global replicas are ignored.
     #[must_use]
     pub fn simulate_node_removal(&self, state: &State, nodes: &[NodeId], now: Timestamp) -> Vec<NodeRemovalImpact> {
@@ -148,6 +177,7 @@ impl SchedulerCache {
             avoid: Vec::new(),
             volumes_on: Vec::new(),
             volumes: Default::default(),
+            prepared_on: None,
             may_preempt: false,
         })
     }

@@ -280,6 +280,9 @@ impl State {
             Op::Relocate { replica, reason } => {
                 self.edit_replica(*replica, at, changes, |edited| relocate(edited, reason.as_deref(), at));
             }
+            Op::Prepare { replica, preparation } => self.edit_replica(*replica, at, changes, |edited| {
+                std::mem::replace(&mut edited.extra.preparation, preparation.clone()) != *preparation
+            }),
             Op::Observe { replica, observed } => {
                 self.edit_replica(*replica, at, changes, |edited| edited.observed.merge(observed));
             }

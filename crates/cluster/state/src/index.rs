@@ -69,6 +69,8 @@ pub(crate) struct Indexes {
     pub(crate) frontends: FrontendIndex,
     pub(crate) counts: ClusterCounts,
     pub(crate) in_transition: OrdSet<ReplicaId>,
+    /// Replicas by the node that prepares images for their slots.
+    pub(crate) preparations: OrdSet<(NodeId, ReplicaId)>,
     /// Number of service containers that reference each image digest.
     pub(crate) service_images: Counts,
     /// Number of containers of revisions and releases that reference each image digest.
@@ -261,6 +263,9 @@ impl Indexes {
         update_entry(&mut self.origins, both, |replica| {
             let origin = replica.metadata().origin.as_ref()?;
             Some((replica.namespace.clone(), origin.name.clone(), replica.id))
+        });
+        update_entry(&mut self.preparations, both, |replica| {
+            Some((replica.preparation()?.node, replica.id))
         });
         update_entry(&mut self.in_transition, both, |replica| {
             is_in_transition(replica).then_some(replica.id)

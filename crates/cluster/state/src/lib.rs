@@ -37,6 +37,7 @@ mod modified_files;
 mod object;
 mod owner_index;
 mod pending_inserts;
+mod preparations;
 mod recoverable_volumes;
 mod registry;
 mod releases;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use gantry_model::audit::AuditRecord;
 use gantry_model::event::EventKind;
 use gantry_model::explain::Explanation;
-use gantry_model::object::{ImageRecord, ReplicaMetadata, Service, Slot, StopReason};
+use gantry_model::object::{ImageRecord, Preparation, ReplicaMetadata, Service, Slot, StopReason};
 use gantry_model::phase::{Desired, Observed};
 use gantry_model::{NodeId, ObjectRef, ReplicaId, ServiceId, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -148,6 +148,13 @@ pub enum Op {
         /// The reason; `None` cancels the relocation.
         reason: Option<String>,
     },
+    /// Sets what a node prepares for a replica's slot.
+    Prepare {
+        /// The replica.
+        replica: ReplicaId,
+        /// The preparation; `None` once it is no longer needed.
+        preparation: Option<Box<Preparation>>,
+    },
     /// Records an agent's status report, if it is newer.
     Observe {
         /// The replica.
@@ -206,6 +213,7 @@ impl Op {
             | Self::SetMetadata { replica, .. }
             | Self::Transfer { replica, .. }
             | Self::Relocate { replica, .. }
+            | Self::Prepare { replica, .. }
             | Self::Observe { replica, .. }
             | Self::Explain { replica, .. } => Some(*replica),
             Self::Put(_)

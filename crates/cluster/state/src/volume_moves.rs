@@ -113,16 +113,27 @@ impl State {
             .filter(|volume_move| volume_move.transfer.role_of(node).is_some());
         let needed = own
             .filter(|volume_move| !volume_move.phase.has_ended() || self.move_report(node, volume_move.id()).is_some());
-        let assignment = |volume_move: &VolumeMove| MoveAssignment {
-            transfer: volume_move.transfer.clone(),
-            phase: volume_move.phase,
-            rate_limit: volume_move.rate_limit,
-            interval: volume_move.interval,
-            images: self.images_to_fetch(volume_move, node),
-            replaced: match volume_move.transfer.target == node {
-                true => volume_move.replaced.clone(),
-                false => Vec::new(),
-            },
+        let assignment = |volume_move: &VolumeMove| {
+            let images = self.images_to_fetch(volume_move, node);
+            let volume = volume_move
+                .keys
+                .iter()
+                .find_map(|key| self.volume(key))
+                .filter(|_| !images.is_empty());
+            MoveAssignment {
+                transfer: volume_move.transfer.clone(),
+                phase: volume_move.phase,
+                rate_limit: volume_move.rate_limit,
+                interval: volume_move.interval,
+                images,
+                namespace: volume
+                    .map(|volume| volume.user.namespace.to_string())
+                    .unwrap_or_default(),
+                replaced: match volume_move.transfer.target == node {
+                    true => volume_move.replaced.clone(),
+                    false => Vec::new(),
+                },
+            }
         };
         needed.map(assignment).collect()
     }

@@ -486,6 +486,7 @@ mod tests {
             volume_moves: Vec::new(),
             recovery: None,
             unverified_volumes: Vec::new(),
+            images_to_prepare: Vec::new(),
             internal: Default::default(),
         });
         for service in services {

@@ -42,6 +42,7 @@ fn node() -> Assignment {
         volume_moves: Vec::new(),
         recovery: None,
         unverified_volumes: Vec::new(),
+        images_to_prepare: Vec::new(),
         internal: Default::default(),
     })
 }

@@ -360,6 +360,7 @@ mod tests {
             volume_moves: Vec::new(),
             recovery: None,
             unverified_volumes: Vec::new(),
+            images_to_prepare: Vec::new(),
             internal: Default::default(),
         })
     }

@@ -15,6 +15,8 @@ oneof! { assignment::AssignmentKey => internal::AssignmentKey, kind: internal::a
 
 message! { assignment::NodeAssignment => internal::NodeAssignment }
 
+message! { gantry_model::object::ImageRequest => internal::ImageRequest }
+
 message! { KeyEpoch => internal::KeyEpoch }
 
 message! { assignment::PeerAssignment => internal::PeerAssignment }

@@ -16,6 +16,10 @@ enumeration! { object::NodeStatus => api::NodeStatus { Ready, Down } }
 
 message! { object::NodeFacts => api::NodeFacts }
 
+message! { object::PreparedImage => api::PreparedImage }
+
+enumeration! { object::PreparationState => api::PreparationState { Fetching, Ready, Failed } }
+
 message! { container::AttachedContainer => api::AttachedContainer }
 
 oneof! { object::NodeCondition => api::NodeCondition, kind: api::node_condition::Kind {

@@ -68,6 +68,7 @@ message! { object::RevisionRecord => api::RevisionRecord }
 message! { object::Replica => api::Replica }
 
 message! { object::ReplicaExtra => api::ReplicaExtra }
+message! { object::Preparation => api::Preparation }
 message! { object::ReplicaMetadata => api::ReplicaMetadata { labels, conditions, changes } except {
     annotations: Default::default(), owners: Vec::new(), finalizers: Vec::new(), stop_timeout: None,
     removed_gates: Vec::new(), origin: None, document: Default::default(), version: 0,

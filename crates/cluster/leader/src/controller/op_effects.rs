@@ -41,6 +41,7 @@ pub fn assumed_replica(op: &Op) -> Option<ReplicaId> {
         | Op::Transfer { .. }
         | Op::SetMetadata { .. }
         | Op::Relocate { .. }
+        | Op::Prepare { .. }
         | Op::Observe { .. }
         | Op::Explain { .. }
         | Op::AddImageLocation { .. }
@@ -71,6 +72,7 @@ pub fn estimated_size(op: &Op) -> usize {
         Op::Audit(record) => serde_json::to_vec(record).map_or(0, |json| json.len()),
         Op::Put(object) => serde_json::to_vec(object).map_or(0, |json| json.len()),
         Op::SetMetadata { metadata, .. } => 384 + serde_json::to_vec(metadata).map_or(0, |json| json.len()),
+        Op::Prepare { preparation, .. } => 384 + serde_json::to_vec(preparation).map_or(0, |json| json.len()),
         Op::RemoveImageLocation { digest, .. } => 384 + digest.len(),
         Op::Delete(_)
         | Op::Assign { .. }

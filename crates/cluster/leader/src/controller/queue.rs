@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use gantry_model::explain::Explanation;
-use gantry_model::object::{Availability, Replica, Rollout, Service, VolumeRecord};
+use gantry_model::object::{Availability, NodeFacts, Replica, Rollout, Service, VolumeRecord};
 use gantry_model::phase::Desired;
 use gantry_model::resource::Resource;
 use gantry_model::spec::Mode;
@@ -153,6 +153,10 @@ impl Work {
             has_placements |= changes_counts(change);
             if changes_labels(change) || (!self.unschedulable.is_empty() && may_relax_budget(state, change)) {
                 self.dirty.extend(std::mem::take(&mut self.unschedulable));
+            }
+            if let Key::Node(node) = change.key {
+                self.dirty
+                    .extend(state.replicas_prepared_on(node).map(|replica| replica.service));
             }
             if let Some(node) = changed_node(change) {
                 unsettled.extend(
@@ -651,12 +655,22 @@ fn changed_node(change: &Change) -> Option<NodeId> {
                 || before.availability != after.availability
                 || before.metadata.deleted_at != after.metadata.deleted_at
                 || before.labels != after.labels
-                || before.facts != after.facts;
+                || facts_differ(&before.facts, &after.facts);
             differs.then_some(after.id)
         }
         (None, Some(Object::Node(node))) | (Some(Object::Node(node)), None) => Some(node.id),
         _ => None,
     }
+}
+
+/// Whether the facts differ in more than prepared images, which concern only the services that wait for them.
+fn facts_differ(before: &NodeFacts, after: &NodeFacts) -> bool {
+    if before.prepared_images == after.prepared_images {
+        return before != after;
+    }
+    let mut updated = before.clone();
+    updated.prepared_images.clone_from(&after.prepared_images);
+    updated != *after
 }
 
 #[cfg(test)]

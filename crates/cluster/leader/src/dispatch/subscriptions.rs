@@ -350,11 +350,17 @@ impl Subscriptions {
     }
 
     fn note_replica(&mut self, state: &State, change: &Change, fanout: &mut ChangeFanout) {
+        let before = replica_in(&change.before);
+        let after = replica_in(&change.after);
+        let preparations = [before, after].map(|replica| replica?.preparation());
+        if preparations[0] != preparations[1] {
+            for preparation in preparations.into_iter().flatten() {
+                fanout.of(preparation.node).keys.insert(AssignmentKey::Node);
+            }
+        }
         if !changes_set(change) {
             return;
         }
-        let before = replica_in(&change.before);
-        let after = replica_in(&change.after);
         self.note_frontends(state, [before, after], fanout);
         let membership_changed = self.shared.members.replace(before, after);
         let was_there = before.is_some_and(|before| before.node.is_some() && before.holds_resources());

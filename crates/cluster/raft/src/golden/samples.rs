@@ -348,6 +348,9 @@ pub fn objects() -> Vec<Object> {
     facts.reclaimed_copies = record(json!(["deleted.0000000000004.shop_logs"]));
     facts.unverified_copies = record(json!(["shop_data"]));
     facts.is_outdated = true;
+    facts.prepares_images = true;
+    facts.prepared_images =
+        record(json!([{ "namespace": "shop", "digest": "sha256:2", "state": "failed", "message": "failed" }]));
     facts.max_replicas = Some(200);
     facts.volume_backups = record(json!({ "shop_data": AT }));
     facts.volume_sizes = record(json!({ "shop_data": 2_000 }));
@@ -524,6 +527,12 @@ fn operations() -> Vec<Op> {
                 },
                 ..Default::default()
             }),
+        },
+        Op::Prepare {
+            replica,
+            preparation: record(
+                json!({ "node": NODE, "is_fallback": true, "revision": 2, "images": { "sha256:2": "web:2" } }),
+            ),
         },
         Op::Relocate {
             replica,

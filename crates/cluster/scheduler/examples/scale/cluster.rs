@@ -141,6 +141,7 @@ pub fn request(service: u64, replica: u64, spec: &Arc<ServiceSpec>) -> Request {
         avoid: Vec::new(),
         volumes_on: Vec::new(),
         volumes: Default::default(),
+        prepared_on: None,
         may_preempt: true,
     }
 }

@@ -30,7 +30,7 @@ pub(crate) struct SchedulingContext<'a> {
     /// Nodes where the service keeps failing, in order.
     pub(crate) failing: Vec<NodeIx>,
     pub(crate) avoid: Vec<NodeIx>,
-    /// The nodes that are preferred for the slot's volumes, sorted.
+    /// The nodes that are preferred for the slot's volumes or prepared images, sorted.
     pub(crate) volumes_on: Vec<NodeIx>,
     /// The only nodes that its volumes allow, sorted.
     pub(crate) volumes_allow: Option<Vec<NodeIx>>,
@@ -157,7 +157,10 @@ impl SchedulerCache {
             reservation: Arc::new(reservation),
             failing: used.map_or_else(Vec::new, |used| used.failing(since, FAILURES_MAX)),
             avoid: numbers(&request.avoid),
-            volumes_on: numbers(&request.volumes_on),
+            volumes_on: match request.volumes_on.is_empty() {
+                true => numbers(request.prepared_on.as_slice()),
+                false => numbers(&request.volumes_on),
+            },
             volumes_allow: request.volumes.nodes.as_deref().map(numbers),
             affinity_terms: Vec::new(),
             is_plain: true,

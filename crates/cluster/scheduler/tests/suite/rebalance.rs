@@ -158,6 +158,7 @@ fn relocate(state: &mut State, cache: &mut SchedulerCache, home: NodeId, old: &R
         service_name: old.service_name.clone(),
         slot: old.slot,
         avoid: vec![home],
+        prepared_on: None,
         may_preempt: false,
         ..request(old.id.0, old.service.0, &kept)
     };

@@ -96,6 +96,7 @@ pub fn request(replica: u64, service: u64, spec: &ServiceSpec) -> Request {
         avoid: Vec::new(),
         volumes_on: Vec::new(),
         volumes: Default::default(),
+        prepared_on: None,
         may_preempt: true,
     }
 }

@@ -136,6 +136,9 @@ pub struct NodeAssignment {
     /// The volumes of services that a recovery has yet to reconcile. `volume prune` keeps them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unverified_volumes: Vec<String>,
+    /// The images that replicas will soon need here.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub images_to_prepare: Vec<crate::object::ImageRequest>,
     /// See [`crate::object::ClusterConfig::allowed_addresses`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_addresses: Vec<crate::net::AddressRange>,

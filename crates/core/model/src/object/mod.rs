@@ -9,6 +9,7 @@ mod ingress_nodes;
 mod keys;
 mod meta;
 mod node;
+mod preparation;
 mod pull;
 mod recovery;
 mod registry;
@@ -41,6 +42,7 @@ pub use node::{
     Availability, LABEL_CAPACITY, LABEL_INGRESS, LABEL_OVERCOMMIT, LABEL_RESERVED, LABEL_TAINT,
     LABEL_TRUSTED_FOR_IMAGES, LABEL_ZONE, Node, NodeFacts, NodeLabelError, NodeStatus, check_label, distinct_devices,
 };
+pub use preparation::{ImageRequest, PREPARED_IMAGES_MAX, Preparation, PreparationState, PreparedImage};
 pub use pull::{PendingImage, PullStatus};
 pub use recovery::{Recovery, RecoveryHold};
 pub use registry::{RegistryAction, RegistryToken, RepositoryManifest, RepositoryPattern, UploadedBlob};

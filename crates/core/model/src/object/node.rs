@@ -138,6 +138,12 @@ pub struct NodeFacts {
     /// Whether the agent stops exclusive replicas when the node loses its lease.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fences: bool,
+    /// Whether the agent answers requests to prepare images. Nothing waits for one that does not, such as a simulated agent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub prepares_images: bool,
+    /// Its answers to those requests.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub prepared_images: Vec<super::PreparedImage>,
     /// When each running backup started, by the name of its volume.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub volume_backups: BTreeMap<String, Timestamp>,
@@ -240,6 +246,13 @@ impl Node {
         self.status == NodeStatus::Ready
             && self.availability == Availability::Active
             && self.blocking_condition().is_none()
+    }
+
+    /// Returns its report about an image that it prepares for a namespace.
+    #[must_use]
+    pub fn prepared_image(&self, namespace: &crate::Name, digest: &str) -> Option<&super::PreparedImage> {
+        let mut reports = self.facts.prepared_images.iter();
+        reports.find(|report| report.namespace == *namespace && report.digest == digest)
     }
 
     /// Whether the scheduler may place new replicas with this placement here.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ReplicaMetadata, RevisionRecord, StopReason};
+use super::{Preparation, ReplicaMetadata, RevisionRecord, StopReason};
 use crate::boxed_or_default::static_default;
 use crate::explain::Explanation;
 use crate::phase::{Desired, Observed, Phase};
@@ -95,6 +95,9 @@ pub struct ReplicaExtra {
     /// may not have taken them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub predecessors: Vec<ReplicaId>,
+    /// Set while a node prepares or keeps images for the slot.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub preparation: Option<Box<Preparation>>,
 }
 
 static_default!(ReplicaExtra);
@@ -170,6 +173,12 @@ impl Replica {
     #[must_use]
     pub fn metadata(&self) -> &ReplicaMetadata {
         &self.extra.metadata
+    }
+
+    /// Returns what a node prepares for its slot.
+    #[must_use]
+    pub fn preparation(&self) -> Option<&Preparation> {
+        self.extra.preparation.as_deref()
     }
 
     /// Returns whether its labels differ from those of its template.

@@ -6,11 +6,11 @@ use super::Violations;
 use super::field::{Field, collect};
 use crate::floating_pool::FLOATING_ADDRESSES_MAX;
 use crate::limits::{
-    CPU_MAX, DURATION_MAX, IDENTIFIER_BYTES_MAX, IMAGE_LABELS_BYTES_MAX, IMAGE_PORTS_MAX, IMAGE_VOLUMES_BYTES_MAX,
-    IMAGE_VOLUMES_MAX, LABELS_BYTES_MAX, LABELS_MAX, MANIFEST_BYTES_MAX, MANIFEST_REFERENCES_MAX, NODE_FACTS_BYTES_MAX,
-    RULES_MAX, SIZE_MAX, TOKEN_LIFETIME_MIN,
+    CONTAINER_MESSAGE_BYTES_MAX, CPU_MAX, DURATION_MAX, IDENTIFIER_BYTES_MAX, IMAGE_LABELS_BYTES_MAX, IMAGE_PORTS_MAX,
+    IMAGE_VOLUMES_BYTES_MAX, IMAGE_VOLUMES_MAX, LABELS_BYTES_MAX, LABELS_MAX, MANIFEST_BYTES_MAX,
+    MANIFEST_REFERENCES_MAX, NODE_FACTS_BYTES_MAX, RULES_MAX, SIZE_MAX, TOKEN_LIFETIME_MIN,
 };
-use crate::object::{ClusterRecord, ImageRecord, NodeFacts};
+use crate::object::{ClusterRecord, ImageRecord, NodeFacts, PREPARED_IMAGES_MAX};
 use crate::pools::{POOLS_MAX, ROUTED_NETWORKS_MAX};
 use crate::volume_copy::{ANCESTORS_MAX, CopyKind, RetiredName, VolumeCopy};
 use crate::volume_move::{MOVE_REPORTS_MAX, MOVE_VOLUMES_MAX, MoveReport};
@@ -96,6 +96,11 @@ impl NodeFacts {
                 .count(self.floating_addresses.len(), FLOATING_ADDRESSES_MAX);
             root.key("volume_moves")
                 .list(&self.volume_moves, MOVE_REPORTS_MAX, check_move_report);
+            root.key("prepared_images")
+                .list(&self.prepared_images, PREPARED_IMAGES_MAX, |at, report| {
+                    at.key("message")
+                        .length(report.message.len(), CONTAINER_MESSAGE_BYTES_MAX);
+                });
             check_copies(root.key("copies"), self);
             root.key("reclaimed_copies")
                 .count(self.reclaimed_copies.len(), RULES_MAX);

@@ -309,6 +309,9 @@ pub struct MoveAssignment {
     pub interval: Option<DurationMs>,
     /// The references of the users' images by digest, which the target fetches before the users stop.
     pub images: BTreeMap<String, String>,
+    /// The namespace that uses those images; empty if there are none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub namespace: String,
     /// For the target: [`VolumeMove::replaced`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<ReplacedCopy>,

@@ -481,6 +481,7 @@ fn describe_op(op: &Op, state: &State) -> String {
         Op::Relocate { replica, reason } => format!("{} is relocated: {reason:?}", name(replica)),
         Op::SetMetadata { replica, metadata } => format!("{} has labels {:?}", name(replica), metadata.labels),
         Op::Transfer { replica, service, .. } => format!("{} moves to service {service}", name(replica)),
+        Op::Prepare { replica, preparation } => format!("{} prepared: {preparation:?}", name(replica)),
         Op::MarkWatched { replica } => format!("{} marked as watched", name(replica)),
         Op::EnableTraffic { replica } => format!("traffic enabled for {}", name(replica)),
         Op::AddImageLocation { .. } | Op::RemoveImageLocation { .. } | Op::Audit(_) => format!("{op:?}"),

@@ -105,6 +105,7 @@ pub fn node((services, endpoints): (u32, u32)) -> NodeNetwork {
         volume_moves: Vec::new(),
         recovery: None,
         unverified_volumes: Vec::new(),
+        images_to_prepare: Vec::new(),
         internal: Default::default(),
     });
     for number in 1..=nodes {

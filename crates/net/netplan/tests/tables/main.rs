@@ -44,6 +44,7 @@ fn network() -> NodeNetwork {
         volume_moves: Vec::new(),
         recovery: None,
         unverified_volumes: Vec::new(),
+        images_to_prepare: Vec::new(),
         internal: Default::default(),
     })
 }

@@ -1,0 +1,126 @@
+//! Fetches and unpacks the images that the leader expects replicas to need here, and reports the outcome with the node's facts.
+//!
+//! Nothing is saved: a restarted agent gets the requests again, and finds the finished images in its store.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use gantry_lifecycle::Failure;
+use gantry_model::limits::{CONTAINER_MESSAGE_BYTES_MAX, truncate};
+use gantry_model::object::{ImageRequest, PreparationState, PreparedImage};
+use gantry_model::spec::ContainerSpec;
+use gantry_model::{DurationMs, Name};
+use gantry_rpc::task::JoinSetExt;
+use tokio::sync::Semaphore;
+use tokio::task::{AbortHandle, JoinSet};
+
+use crate::node::context::Shared;
+
+/// Images that are prepared at the same time. They share the link and the disk with the replicas that serve.
+const PARALLEL_MAX: usize = 3;
+
+/// The wait after the first failure. It doubles up to [`RETRY_DELAY_MAX`].
+const RETRY_DELAY_FIRST: DurationMs = DurationMs::secs(2);
+const RETRY_DELAY_MAX: DurationMs = DurationMs::secs(60);
+
+/// Failed attempts after which the failure is reported, which ends `apply --wait`. They span 14 s, and so the restart of a source.
+const ATTEMPTS_BEFORE_FAILURE: u32 = 4;
+
+/// Runs one task per requested image. Dropping it cancels them.
+pub(super) struct ImagePreparer {
+    requested: BTreeMap<(Name, String), (ImageRequest, AbortHandle)>,
+    tasks: JoinSet<()>,
+    permits: Arc<Semaphore>,
+}
+
+impl ImagePreparer {
+    pub(super) fn new() -> Self {
+        Self {
+            requested: BTreeMap::new(),
+            tasks: JoinSet::new(),
+            permits: Arc::new(Semaphore::new(PARALLEL_MAX)),
+        }
+    }
+
+    /// Starts the new requests, and cancels those that the leader has withdrawn.
+    pub(super) fn follow(&mut self, shared: &Arc<Shared>, requests: &[ImageRequest]) {
+        while self.tasks.try_join_next().is_some() {}
+        self.requested.retain(|key, (request, task)| {
+            let is_wanted = requests.contains(request);
+            if !is_wanted {
+                task.abort();
+                shared
+                    .dynamic_info
+                    .send_if_modified(|info| info.prepared_images.remove(key).flatten().is_some());
+            }
+            is_wanted
+        });
+        for request in requests {
+            self.requested.entry(key_of(request)).or_insert_with(|| {
+                shared
+                    .dynamic_info
+                    .send_if_modified(|info| info.prepared_images.insert(key_of(request), None).is_some());
+                let task = prepare(Arc::clone(shared), request.clone(), Arc::clone(&self.permits));
+                (request.clone(), self.tasks.spawn_boxed(task))
+            });
+        }
+    }
+}
+
+fn key_of(request: &ImageRequest) -> (Name, String) {
+    (request.namespace.clone(), request.digest.clone())
+}
+
+/// Tries until the image is ready.
+async fn prepare(shared: Arc<Shared>, request: ImageRequest, permits: Arc<Semaphore>) {
+    let mut delay = RETRY_DELAY_FIRST;
+    let mut attempts = 0;
+    while let Err(failure) = fetch(&shared, &request, &permits).await {
+        attempts += 1;
+        let state = match failure.retryable && attempts < ATTEMPTS_BEFORE_FAILURE {
+            true => PreparationState::Fetching,
+            false => PreparationState::Failed,
+        };
+        report(
+            &shared,
+            &request,
+            state,
+            &format!("failed to prepare {}", failure.reason),
+        );
+        tokio::time::sleep(delay.to_std()).await;
+        delay = RETRY_DELAY_MAX.min(DurationMs(delay.0 * 2));
+    }
+    report(&shared, &request, PreparationState::Ready, "");
+}
+
+async fn fetch(shared: &Shared, request: &ImageRequest, permits: &Semaphore) -> Result<(), Failure> {
+    let container = ContainerSpec {
+        image: request.image.clone(),
+        image_digest: Some(request.digest.clone()),
+        ..ContainerSpec::default()
+    };
+    let _permit = permits.acquire().await.expect("the semaphore is never closed");
+    shared
+        .drivers
+        .images
+        .ensure(request.namespace.as_str(), &container)
+        .await
+        .map(drop)
+}
+
+/// Updates the report, unless the request has been withdrawn. Only success replaces a failure, so that retries write nothing to Raft.
+fn report(shared: &Shared, request: &ImageRequest, state: PreparationState, message: &str) {
+    let report = PreparedImage {
+        namespace: request.namespace.clone(),
+        digest: request.digest.clone(),
+        state,
+        message: truncate(message, CONTAINER_MESSAGE_BYTES_MAX).to_string(),
+    };
+    shared
+        .dynamic_info
+        .send_if_modified(|info| match info.prepared_images.get_mut(&key_of(request)) {
+            Some(Some(known)) if known.state == PreparationState::Failed && state != PreparationState::Ready => false,
+            Some(known) => known.replace(report) != *known,
+            None => false,
+        });
+}

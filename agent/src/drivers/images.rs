@@ -574,6 +574,10 @@ fn without_references(info: &ImageInfo) -> api::ImageInfo {
 
 #[async_trait]
 impl Images for NodeImages {
+    fn progress(&self, _image: Digest) -> Option<super::ImageProgress> {
+        None
+    }
+
     async fn ensure(&self, _namespace: &str, container: &ContainerSpec) -> Result<ReadyImage, Failure> {
         let reference = &container.image;
         let digest = match &container.image_digest {

@@ -8,6 +8,7 @@ pub(crate) mod dns;
 mod exec;
 pub(crate) mod freezer;
 pub(crate) mod handle_error;
+mod image_progress;
 pub(crate) mod images;
 mod kept_layer;
 pub(crate) mod local_network;
@@ -39,6 +40,7 @@ use tokio::net::TcpSocket;
 use volumes::MountGuard;
 
 pub(crate) use gantry_runtime::{AttachedStreams as AttachedOutput, Network as LaunchNetwork};
+pub(crate) use image_progress::ImageProgress;
 
 /// The set of drivers used by workers.
 #[derive(Clone)]
@@ -362,6 +364,9 @@ pub trait Images: Send + Sync + 'static {
     /// Ensures that a container's image is ready, fetching it from another node if necessary. `namespace` is the one that uses
     /// the image, or empty. Dropping the future cancels it.
     async fn ensure(&self, namespace: &str, container: &ContainerSpec) -> Result<ReadyImage, Failure>;
+
+    /// Returns how far [`Self::ensure`] is with an image, or for a while afterwards its final figures; `None` if it needed no fetch.
+    fn progress(&self, image: Digest) -> Option<ImageProgress>;
 
     /// Returns the digest that the tag of a container means now, or why that image cannot be had.
     async fn pull_at_start(&self, _replica: ReplicaId, container: &Container) -> Result<String, ApiError> {

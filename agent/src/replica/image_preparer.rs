@@ -14,6 +14,7 @@ use gantry_rpc::task::JoinSetExt;
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
 
+use crate::drivers::ImageProgress;
 use crate::node::context::Shared;
 
 /// Images that are prepared at the same time. They share the link and the disk with the replicas that serve.
@@ -75,7 +76,7 @@ fn key_of(request: &ImageRequest) -> (Name, String) {
 async fn prepare(shared: Arc<Shared>, request: ImageRequest, permits: Arc<Semaphore>) {
     let mut delay = RETRY_DELAY_FIRST;
     let mut attempts = 0;
-    while let Err(failure) = fetch(&shared, &request, &permits).await {
+    while let Err(failure) = fetch_with_reports(&shared, &request, &permits).await {
         attempts += 1;
         let state = match failure.retryable && attempts < ATTEMPTS_BEFORE_FAILURE {
             true => PreparationState::Fetching,
@@ -90,7 +91,28 @@ async fn prepare(shared: Arc<Shared>, request: ImageRequest, permits: Arc<Semaph
         tokio::time::sleep(delay.to_std()).await;
         delay = RETRY_DELAY_MAX.min(DurationMs(delay.0 * 2));
     }
-    report(&shared, &request, PreparationState::Ready, "");
+    let summary = progress(&shared, &request).map(|progress| progress.summarize(&request.image));
+    report(&shared, &request, PreparationState::Ready, &summary.unwrap_or_default());
+}
+
+fn progress(shared: &Shared, request: &ImageRequest) -> Option<ImageProgress> {
+    shared.drivers.images.progress(request.digest.parse().ok()?)
+}
+
+async fn fetch_with_reports(shared: &Shared, request: &ImageRequest, permits: &Semaphore) -> Result<(), Failure> {
+    let started_at = shared.clock.now();
+    let mut fetching = std::pin::pin!(fetch(shared, request, permits));
+    loop {
+        let delay = ImageProgress::report_delay(shared.clock.now().since(started_at));
+        if let Ok(result) = tokio::time::timeout(delay.to_std(), &mut fetching).await {
+            return result;
+        }
+        let message = match progress(shared, request) {
+            Some(progress) => progress.describe(&request.image),
+            None => format!("preparing image {}", request.image),
+        };
+        report(shared, request, PreparationState::Fetching, &message);
+    }
 }
 
 async fn fetch(shared: &Shared, request: &ImageRequest, permits: &Semaphore) -> Result<(), Failure> {

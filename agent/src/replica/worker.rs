@@ -7,6 +7,7 @@
 //! **Invariant:** dropping a worker stops nothing: containers keep running, and the next worker adopts them.
 
 mod disk;
+mod fetch_progress;
 mod images;
 mod in_place;
 mod memory;
@@ -25,7 +26,7 @@ use gantry_lifecycle::{
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::phase::Desired;
 use gantry_model::spec::{ContainerSpec, Resources, RestartCondition};
-use gantry_model::{ApiError, ReplicaId, Timestamp};
+use gantry_model::{ApiError, DurationMs, ReplicaId, Timestamp};
 use gantry_rpc::task::JoinSetExt;
 use gantry_telemetry::SPAN_TARGET;
 use tokio::sync::{Mutex, broadcast, watch};
@@ -94,6 +95,8 @@ pub(crate) struct Worker {
     hook_tasks: BTreeMap<usize, AbortHandle>,
     /// The task that fetches each container's new image.
     image_tasks: BTreeMap<usize, AbortHandle>,
+    /// The timer of the next report about the images that each container waits for.
+    progress_timers: BTreeMap<usize, AbortHandle>,
     /// The task that waits for an OOM kill in each container.
     oom_tasks: BTreeMap<usize, AbortHandle>,
     /// The task that polls the replica's ports.
@@ -118,6 +121,8 @@ enum Outcome {
     /// With the event that reports why, and the changes since the preparation began.
     Blocked(usize, ContainerEvent, watch::Receiver<bool>),
     Unblocked(usize),
+    /// With the time since the preparation began.
+    ProgressDue(usize, DurationMs),
     /// With the spec that names the container's new image.
     Fetched(usize, Box<ContainerSpec>),
     /// With the image and what its tag means now.
@@ -206,6 +211,7 @@ impl Worker {
             prepare_lock: Arc::default(),
             hook_tasks: BTreeMap::new(),
             image_tasks: BTreeMap::new(),
+            progress_timers: BTreeMap::new(),
             oom_tasks: BTreeMap::new(),
             listen_task: None,
             follows_projections: false,
@@ -305,6 +311,7 @@ impl Worker {
             Wake::Request(Some((id, event))) if id == self.id() => self.step(event),
             Wake::Task(Ok(Outcome::Prepared(index, launch))) => self.on_prepared(index, launch),
             Wake::Task(Ok(Outcome::Blocked(index, event, changes))) => self.on_blocked(index, event, changes),
+            Wake::Task(Ok(Outcome::ProgressDue(index, elapsed))) => self.on_progress_due(index, elapsed),
             Wake::Task(Ok(Outcome::Fetched(index, spec))) => self.on_fetched(index, spec),
             Wake::Task(Ok(Outcome::Pulled(index, image, digest))) => self.on_pulled(index, &image, digest),
             Wake::Task(Ok(Outcome::Unblocked(index))) => {
@@ -380,8 +387,10 @@ impl Worker {
     }
 
     fn on_prepared(&mut self, index: usize, launch: Result<Arc<LaunchSpec>, Failure>) {
+        self.unwatch_fetch(index);
         let event = match launch {
             Ok(launch) => {
+                self.report_fetched(index);
                 let image = ImageMetadata {
                     digest: Some(launch.image.digest),
                     ..ImageMetadata::from(&launch.image.config)
@@ -401,6 +410,7 @@ impl Worker {
     }
 
     fn on_blocked(&mut self, index: usize, event: ContainerEvent, mut changes: watch::Receiver<bool>) {
+        self.unwatch_fetch(index);
         self.step(Event::Container(index, event));
         self.tasks.spawn_boxed(async move {
             let _ = tokio::time::timeout(RETRY_INTERVAL.to_std(), changes.changed()).await;
@@ -520,6 +530,7 @@ impl Worker {
     }
 
     fn prepare(&mut self, index: usize) {
+        self.watch_fetch(index, DurationMs::ZERO);
         self.unwatch_memory(index);
         self.cancel_hooks(index);
         let shared = Arc::clone(&self.shared);

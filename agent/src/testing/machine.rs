@@ -287,6 +287,10 @@ impl Runtime for FakeHost {
 
 #[async_trait]
 impl Images for FakeHost {
+    fn progress(&self, _image: Digest) -> Option<crate::drivers::ImageProgress> {
+        None
+    }
+
     async fn ensure(&self, _namespace: &str, container: &ContainerSpec) -> Result<ReadyImage, Failure> {
         let mut state = self.state();
         if state.image_failures > 0 {

@@ -19,7 +19,8 @@ pub const QUARANTINE_EVENTS_MAX: usize = 8;
 const WARNINGS_MAX: usize = 64;
 
 /// The kinds of events that a node may choose for a warning.
-const WARNING_KINDS: [EventKind; 4] = [
+const WARNING_KINDS: [EventKind; 5] = [
+    EventKind::Pulled,
     EventKind::ProbeFailed,
     EventKind::ProbeWarning,
     EventKind::PostStartFailed,

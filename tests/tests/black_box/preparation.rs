@@ -75,6 +75,22 @@ fn assert_serves(cluster: &Cluster, old: &Value) {
 }
 
 #[test]
+fn a_stop_first_update_shows_its_fetch_and_stops_the_old_replica_only_afterwards() {
+    let (cluster, old) = start();
+    let path = manifest(&cluster, "busybox:v2");
+    let _ = cluster.gantry(&["apply", "-f", &path]).ok();
+    until_prints(&cluster, &["explain", "db"], "node h3: fetching image");
+    until_prints(&cluster, &["ps"], "node h3: fetching image");
+    assert_serves(&cluster, &old);
+    on_source(&cluster, "tc qdisc del dev eth0 root");
+    let _ = cluster.gantry(&["apply", "-f", &path, "--wait"]).ok();
+    assert_eq!(cluster.until_ready("db", 1)[0]["revision"], 2);
+    let events = cluster.gantry(&["events"]).ok();
+    let fetched = events.find("node h3: fetched image");
+    assert!(fetched.is_some() && fetched < events.find("stopped"), "{events}");
+}
+
+#[test]
 fn a_failure_to_fetch_the_new_image_stops_nothing_and_says_why() {
     let (cluster, old) = start();
     cluster.process("agent", SOURCE).kill();

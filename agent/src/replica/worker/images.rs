@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use gantry_lifecycle::{Action, ContainerEvent, Event, Stage};
 use gantry_model::assignment::ReplicaAssignment;
+use gantry_model::phase::StateReason;
 use gantry_model::spec::ContainerSpec;
 use gantry_model::{ApiError, DurationMs};
 use gantry_rpc::task::JoinSetExt;
@@ -54,8 +55,11 @@ impl Worker {
 
     pub(super) fn on_fetched(&mut self, index: usize, new: Box<ContainerSpec>) {
         let container = &self.record.machine.containers()[index];
+        let is_blocked = container
+            .reason()
+            .is_some_and(|reason| reason != StateReason::FetchingImage);
         // A start that is under way would use the earlier image, and ignore the restart.
-        if container.stage() == Stage::Starting || (container.is_preparing() && container.reason().is_none()) {
+        if container.stage() == Stage::Starting || (container.is_preparing() && !is_blocked) {
             return self.fetch(index, new);
         }
         self.set_image(index, new.image, new.image_digest);

@@ -25,6 +25,10 @@ pub(crate) fn progress(state: &State, replicas: &[&Replica]) -> Option<String> {
     for replica in replicas.iter().filter(|replica| replica.is_active()) {
         if let Some((node, report)) = state.unprepared_image(replica) {
             by_node.insert(node, report.message.as_str());
+        } else if let Some(message) = replica.observed.image_progress()
+            && let Some(node) = replica.node.and_then(|id| state.node(id))
+        {
+            by_node.insert(node.name.as_str(), message);
         }
     }
     let named = by_node.iter().take(NODES_NAMED_MAX);

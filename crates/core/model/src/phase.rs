@@ -191,6 +191,8 @@ pub enum StateReason {
     Crashed,
     /// The replica has left the endpoints, is stopping or has stopped, because its node shuts down. That is no failure.
     NodeShutdown,
+    /// The container waits for an image that its node is fetching or unpacking.
+    FetchingImage,
 }
 
 /// The status that an agent last reported for a replica.
@@ -299,6 +301,18 @@ impl Observed {
     #[must_use]
     pub fn is_interrupted_by_shutdown(&self) -> bool {
         self.reason == Some(StateReason::NodeShutdown)
+    }
+
+    /// Returns the progress of an image that a container waits for.
+    #[must_use]
+    pub fn image_progress(&self) -> Option<&str> {
+        let each = self
+            .containers
+            .iter()
+            .map(|container| (container.reason, &container.message));
+        let mut all = each.chain([(self.reason, &self.message)]);
+        let (_, message) = all.find(|(reason, _)| *reason == Some(StateReason::FetchingImage))?;
+        Some(message.as_str())
     }
 
     /// Returns whether the first container is frozen.

@@ -128,8 +128,15 @@ impl ContainerMachine {
                 self.message = message;
                 self.reason = Some(StateReason::MountError);
             }
+            ContainerEvent::FetchingImage(message) if self.is_preparing() => {
+                self.message = message;
+                self.reason = Some(StateReason::FetchingImage);
+            }
             ContainerEvent::OomKilled if self.is_running() && !self.is_exiting => self.child_oom_killed_at = Some(now),
-            ContainerEvent::PrepareBlocked(_) | ContainerEvent::MountBlocked(_) | ContainerEvent::OomKilled => {}
+            ContainerEvent::PrepareBlocked(_)
+            | ContainerEvent::MountBlocked(_)
+            | ContainerEvent::FetchingImage(_)
+            | ContainerEvent::OomKilled => {}
             ContainerEvent::DiskUnwritable(message) => self.on_disk_unwritable(message),
             ContainerEvent::LeftMessage(message) => self.next_termination_message = message,
             ContainerEvent::Started { attempt, .. }

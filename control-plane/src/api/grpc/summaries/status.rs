@@ -117,6 +117,11 @@ impl<'a> Status<'a> {
             ReplicaStatus::Draining | ReplicaStatus::Stopping | ReplicaStatus::Ended(Phase::Stopped) if !is_wanted => {
                 replica.desired_reason.to_string().into()
             }
+            ReplicaStatus::Ready | ReplicaStatus::Unschedulable
+                if let Some((node, report)) = state.unprepared_image(replica) =>
+            {
+                format!("node {node}: {}", report.message).into()
+            }
             _ => replica.status_message(),
         };
         Self {

@@ -108,7 +108,7 @@ message! { phase::ObservedContainer => api::ObservedContainer }
 
 enumeration! { phase::StateReason => api::StateReason {
     ConfigError, MountError, CreateError, CheckFailing, GateClosed, Stopping, LeaseLost, DeadlineExceeded, NotListening, WrongPort,
-    Paused, Crashed, NodeShutdown,
+    Paused, Crashed, NodeShutdown, FetchingImage,
 } }
 
 enumeration! { phase::RunState => api::RunState { Waiting, Running, Terminated } default Waiting }

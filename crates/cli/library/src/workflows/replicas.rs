@@ -139,8 +139,13 @@ fn table(
                 format!("node {node} is down; last reported as {}", replica.observed.phase),
             ),
             None => {
-                let (status, message) = impaired(&replica, statuses.get(&replica.service), now)
-                    .unwrap_or_else(|| (status(&replica, now), replica.status_message().into_owned()));
+                let of_service = statuses.get(&replica.service);
+                let message = match of_service.and_then(|status| status.preparation_of(&replica)) {
+                    Some(progress) => progress.to_string(),
+                    None => replica.status_message().into_owned(),
+                };
+                let (status, message) =
+                    impaired(&replica, of_service, now).unwrap_or_else(|| (status(&replica, now), message));
                 (replica.observed.phase.to_string(), status, message)
             }
         };

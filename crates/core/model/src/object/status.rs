@@ -202,6 +202,14 @@ impl ServiceStatus {
         degraded.impairment().filter(|_| is_affected)
     }
 
+    /// Returns what the service waits for, such as the progress of each node, if images are prepared for this replica's successor.
+    #[must_use]
+    pub fn preparation_of(&self, replica: &Replica) -> Option<&str> {
+        let is_waiting = replica.is_ready() && replica.preparation().is_some() && replica.observed.message.is_empty();
+        let converged = self.condition(ConditionKind::Converged).filter(|_| is_waiting)?;
+        Some(converged.message.as_str())
+    }
+
     /// Returns why `revision` will not be reached: the service has failed, or was rolled back to another revision.
     #[must_use]
     pub fn failure(&self, revision: u32) -> Option<&ServiceCondition> {

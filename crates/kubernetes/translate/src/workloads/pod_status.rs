@@ -226,7 +226,7 @@ pub(super) fn waiting(
     let reason = match observed.reason {
         Some(StateReason::ConfigError) if lacks_runtime(spec) => creating,
         Some(StateReason::ConfigError) => Waiting::CreateContainerConfigError,
-        Some(StateReason::MountError) => creating,
+        Some(StateReason::MountError | StateReason::FetchingImage) => creating,
         _ if observed.last_exit.is_some() => Waiting::CrashLoopBackOff,
         // It was restarted without having exited, so its start has failed.
         _ if observed.restarts > 0 => Waiting::RunContainerError,

@@ -86,6 +86,8 @@ pub enum ContainerEvent {
         /// The image's health check, used if the spec has none.
         image_health: Option<HealthCheck>,
     },
+    /// Preparation continues, and this is how far an image is.
+    FetchingImage(String),
     /// Preparation failed.
     PrepareFailed(Failure),
     /// Preparation waits for the given reason, without a limit, and the owner of the machine repeats it.

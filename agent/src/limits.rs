@@ -140,6 +140,17 @@ pub const BLOB_TIMEOUT: DurationMs = DurationMs(20_000);
 pub const BLOB_READERS_MAX: usize = 6;
 /// Blobs up to this size, such as manifests and configs, are exempt from the transfer limit.
 pub const BLOB_SMALL_BYTES: u64 = 1 << 20;
+/// The pieces in which a damaged blob is compared and fetched again.
+pub const BLOB_PIECE_BYTES: usize = 1 << 20;
+/// Maximum concurrent passes over a blob for other nodes, to hash it or make a delta. Each takes up to two CPUs.
+pub const BLOB_PASSES_MAX: usize = 2;
+
+/// Returns the timeout for such a pass over a blob of this many bytes. It allows for a busy node that reads 5 MB per second.
+#[must_use]
+pub const fn blob_pass_timeout(bytes: u64) -> DurationMs {
+    DurationMs(BLOB_TIMEOUT.0 + bytes / 5000)
+}
+
 /// Maximum concurrent blob fetches per image.
 pub const FETCHES_MAX: usize = 3;
 /// Maximum rounds of asking an image's holders while all are at their transfer limit. With the pauses, this takes

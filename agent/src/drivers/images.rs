@@ -1,15 +1,21 @@
 //! [`Images`] implementation backed by the local store. Missing images are fetched from other nodes.
 
+mod download;
 mod fetch;
+mod layers;
 mod names;
+mod peers;
 pub(crate) mod pinned;
+mod progress;
+mod ranking;
+mod transfers;
 pub(crate) mod uploads;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
-use gantry_image_store::{ImageError, ImageInfo, ManifestInfo, Store};
+use gantry_image_store::{ImageError, ImageInfo, IncomingBlob, ManifestInfo, Store};
 use gantry_lifecycle::Failure;
 use gantry_model::limits::{IDENTIFIER_BYTES_MAX, truncate};
 use gantry_model::object::{BlobRef, LABEL_TRUSTED_FOR_IMAGES, ManifestMetadata};
@@ -20,7 +26,7 @@ use gantry_proto::Convert;
 use gantry_proto::api;
 use gantry_proto::internal;
 use gantry_proto::internal::session_client::SessionClient;
-use gantry_proto::internal::{LocateImageReply, LocateImageRequest, RecordImagesRequest};
+use gantry_proto::internal::{LocateImageRequest, RecordImagesRequest};
 use gantry_rpc::{Channels, Idempotency, ServerPool, WithLimits};
 use tokio::sync::{RwLock, RwLockWriteGuard, watch};
 
@@ -28,7 +34,10 @@ use super::{Images, ReadyImage};
 use crate::host::blocking;
 use crate::limits::{LOCATE_TIMEOUT, TAG_CHECK_TIMEOUT};
 use names::AcknowledgedNames;
+use peers::Peers;
 use pinned::PinnedImages;
+use progress::Fetches;
+use transfers::Transfers;
 use uploads::RecentUploads;
 
 /// An image to look for in the cluster.
@@ -45,8 +54,9 @@ pub(crate) struct Lookup<'a> {
 #[derive(Clone)]
 pub(crate) struct NodeImages {
     store: Arc<Store>,
-    servers: ServerPool,
-    channels: Channels,
+    peers: Peers,
+    transfers: Transfers,
+    fetches: Fetches,
     inventory: watch::Sender<Arc<Vec<api::ImageInfo>>>,
     /// Held from listing the store until the inventory is updated, so that an older listing cannot overwrite a newer
     /// one.
@@ -63,14 +73,16 @@ pub(crate) struct NodeImages {
 impl NodeImages {
     /// Creates the driver. Missing images are fetched from the nodes that the servers return.
     pub(crate) fn new(store: Arc<Store>, servers: ServerPool, channels: Channels) -> Self {
+        let peers = Peers { servers, channels };
         let images = Self {
             pinned: PinnedImages::open(&store),
             names: AcknowledgedNames::open(&store),
             uploads: RecentUploads::default(),
             facts: Arc::default(),
+            transfers: Transfers::new(Arc::clone(&store), peers.clone()),
+            fetches: Fetches::default(),
             store,
-            servers,
-            channels,
+            peers,
             inventory: watch::Sender::default(),
             refresh_lock: Arc::default(),
             removal_lock: Arc::default(),
@@ -116,7 +128,9 @@ impl NodeImages {
     /// Rescans the store and updates the inventory.
     pub(crate) fn refresh(&self) {
         let _guard = self.refresh_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let listed = self.store.list();
+        let mut listed = self.store.list();
+        // The cluster counts only the copies that it could serve and replicate.
+        listed.retain(|info| !self.store.lacks_blobs(info.digest));
         self.names.retain(&self.store);
         let mut kept = self.pinned.all();
         for info in &listed {
@@ -146,7 +160,7 @@ impl NodeImages {
         let mut reported: Vec<(String, Digest)> = images.iter().flat_map(names_of).collect();
         let images = images.into_iter().map(|image| self.with_metadata(image)).collect();
         let request = RecordImagesRequest { images };
-        let recorded = self.servers.call(Idempotency::Idempotent, |channel| {
+        let recorded = self.peers.servers.call(Idempotency::Idempotent, |channel| {
             let request = request.clone();
             async move { SessionClient::new(channel).with_limits().record_images(request).await }
         });
@@ -196,7 +210,7 @@ impl NodeImages {
 
     /// Synchronizes image names with the cluster and returns the names to remove.
     pub(crate) async fn sync_names(&self, request: &internal::SyncImageNamesRequest) -> Result<Vec<String>, ApiError> {
-        let settled = self.servers.call(Idempotency::Idempotent, |channel| {
+        let settled = self.peers.servers.call(Idempotency::Idempotent, |channel| {
             let request = request.clone();
             async move {
                 SessionClient::new(channel)
@@ -332,11 +346,16 @@ impl NodeImages {
     }
 
     /// Unpacks a stored image. If that fails because blobs are damaged or missing, fetches them again.
-    async fn unpack_or_repair(&self, digest: Digest, reference: &str) -> Result<ReadyImage, ApiError> {
+    async fn unpack_or_repair(
+        &self,
+        digest: Digest,
+        reference: &str,
+        previous: Option<Digest>,
+    ) -> Result<ReadyImage, ApiError> {
         let unpack = move |store: &Store| -> Result<ReadyImage, ImageError> {
             Ok(ReadyImage {
                 digest,
-                layers: store.unpack(digest)?,
+                layers: store.unpack_after(digest, previous)?,
                 config: store.config(digest)?,
             })
         };
@@ -349,7 +368,7 @@ impl NodeImages {
         if is_full || !self.with_store(move |store| store.drop_damaged_blobs(digest)).await? {
             return Err(error);
         }
-        if let Err(fetching) = self.fetch(digest, reference).await {
+        if let Err(fetching) = self.fetch(digest, reference, None).await {
             let reason = format!("{}, and fetching it again failed: {}", error.reason, fetching.reason);
             let lost = ApiError::unavailable(error.object, reason);
             return Err(lost.hint("add the image again with `gantry image pull`, `load` or `import`"));
@@ -357,12 +376,15 @@ impl NodeImages {
         Ok(self.with_store(unpack).await?)
     }
 
-    async fn locate(&self, request: LocateImageRequest) -> Result<LocateImageReply, ApiError> {
-        let located = self.servers.call(Idempotency::Idempotent, |channel| {
-            let request = request.clone();
-            async move { SessionClient::new(channel).with_limits().locate_image(request).await }
-        });
-        located.await
+    /// Returns the image whose files a new one may reuse. A standalone container has none, since its user expects a complete image.
+    fn previous_version(&self, namespace: &str, reference: &str) -> Option<Digest> {
+        let reference = reference.parse().ok().filter(|_| !namespace.is_empty())?;
+        self.store.previous_version(namespace, &reference)
+    }
+
+    /// Returns a blob that this node is receiving.
+    pub(crate) fn incoming(&self, blob: Digest) -> Option<Arc<IncomingBlob>> {
+        self.transfers.incoming(blob)
     }
 
     /// Resolves a reference in the cluster and fetches the image from a node that has it. Returns `None` if the image's registry
@@ -378,11 +400,11 @@ impl NodeImages {
             return Ok(None);
         }
         let request = LocateImageRequest {
-            digest: String::new(),
             reference: name.clone(),
             namespace: lookup.namespace.unwrap_or_default().to_string(),
+            ..LocateImageRequest::default()
         };
-        let located = match tokio::time::timeout(LOCATE_TIMEOUT.to_std(), self.locate(request)).await {
+        let located = match tokio::time::timeout(LOCATE_TIMEOUT.to_std(), self.peers.locate(request)).await {
             Ok(Ok(located)) => located,
             // A pull would look the image up again, without the namespace.
             Ok(Err(_)) | Err(_) if lookup.namespace.is_some() => {
@@ -425,7 +447,7 @@ impl NodeImages {
             reference: name,
             ..LocateImageRequest::default()
         };
-        let Ok(Ok(located)) = tokio::time::timeout(TAG_CHECK_TIMEOUT.to_std(), self.locate(request)).await else {
+        let Ok(Ok(located)) = tokio::time::timeout(TAG_CHECK_TIMEOUT.to_std(), self.peers.locate(request)).await else {
             return Ok(());
         };
         let Ok(digest) = located.digest.parse::<Digest>() else {
@@ -446,8 +468,9 @@ impl NodeImages {
     async fn obtain(&self, lookup: Lookup<'_>, digest: Digest) -> Result<(), ApiError> {
         let name = lookup.reference.to_string();
         if self.store.info(digest).is_err() {
-            self.fetch(digest, &name).await?;
+            self.fetch(digest, &name, None).await?;
         }
+        self.complete(digest).await?;
         if lookup.namespace.is_none() && lookup.reference.digest().is_none() {
             let reference = lookup.reference.clone();
             self.with_store(move |store| store.tag(&reference, digest)).await?;
@@ -466,7 +489,7 @@ impl NodeImages {
             node: node.to_string(),
             grant: grant.to_string(),
         };
-        let authorized = self.servers.call(Idempotency::Idempotent, |channel| {
+        let authorized = self.peers.servers.call(Idempotency::Idempotent, |channel| {
             let request = request.clone();
             async move { SessionClient::new(channel).with_limits().authorize_fetch(request).await }
         });
@@ -574,11 +597,11 @@ fn without_references(info: &ImageInfo) -> api::ImageInfo {
 
 #[async_trait]
 impl Images for NodeImages {
-    fn progress(&self, _image: Digest) -> Option<super::ImageProgress> {
-        None
+    fn progress(&self, image: Digest) -> Option<super::ImageProgress> {
+        self.fetches.progress(image)
     }
 
-    async fn ensure(&self, _namespace: &str, container: &ContainerSpec) -> Result<ReadyImage, Failure> {
+    async fn ensure(&self, namespace: &str, container: &ContainerSpec) -> Result<ReadyImage, Failure> {
         let reference = &container.image;
         let digest = match &container.image_digest {
             Some(digest) => digest.parse::<Digest>().map_err(|error| Failure {
@@ -587,16 +610,21 @@ impl Images for NodeImages {
             })?,
             None => self.resolve(reference)?,
         };
+        let previous = self.previous_version(namespace, reference);
         if self.with_store(move |store| store.info(digest)).await.is_err() {
-            let fetched = self.fetch(digest, reference).await;
+            let fetched = self.fetch(digest, reference, previous).await;
             fetched.map_err(|error| failure(reference, error))?;
         }
         if let Ok(parsed) = reference.parse::<ImageReference>() {
             let checked = self.check_pinned(&parsed, digest).await;
             checked.map_err(|error| failure(reference, error))?;
         }
-        let ready = self.unpack_or_repair(digest, reference).await;
-        ready.map_err(|error| failure(reference, error))
+        let ready = self.unpack_or_repair(digest, reference, previous).await;
+        let ready = ready.map_err(|error| failure(reference, error))?;
+        if let Ok(parsed) = reference.parse() {
+            self.store.record_use(digest, namespace, &parsed);
+        }
+        Ok(ready)
     }
 
     async fn pull_at_start(&self, replica: ReplicaId, container: &Container) -> Result<String, ApiError> {
@@ -609,7 +637,7 @@ impl Images for NodeImages {
             async move { SessionClient::new(channel).with_limits().pull_at_start(request).await }
         };
         loop {
-            let reply = self.servers.call(Idempotency::Idempotent, &call).await?;
+            let reply = self.peers.servers.call(Idempotency::Idempotent, &call).await?;
             if !reply.error.is_empty() {
                 return Err(ApiError::unavailable(&container.spec.image, reply.error));
             }

@@ -1,88 +1,25 @@
-//! Serves blobs from the local store, and implements this node's part of the cluster registry: uploads, manifests and
-//! pins.
+//! Implements this node's part of the cluster registry: uploads, manifests and pins.
 //!
-//! **Invariant:** bytes that leave the store are verified as they are read ([`gantry_image_store::VerifiedReader`]).
 //! Out of scope: repository authorization. Servers call these RPCs on behalf of registry clients.
 
-use std::io::{self, Read};
+use std::io::Read;
 use std::sync::Arc;
 
 use gantry_image_store::{GcNode, Selector, Store, UploadId};
-use gantry_model::object::Role;
 use gantry_model::{ApiError, Digest, ErrorCode};
-use gantry_proto::api::{Chunk, ImageInfo};
+use gantry_proto::api::ImageInfo;
 use gantry_proto::internal::{
-    GetBlobRequest, PinImageRequest, PutManifestRequest, RetainBlobRequest, UploadPiece, UploadReply, UploadRequest,
-    UploadStart, upload_piece,
+    PinImageRequest, PutManifestRequest, RetainBlobRequest, UploadPiece, UploadReply, UploadRequest, UploadStart,
+    upload_piece,
 };
-use gantry_rpc::Caller;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tonic::{Request, Streaming};
+use tonic::Streaming;
 
-use super::chunks::{read_error, receive_bytes, send_bytes};
-use super::{NodeService, ResponseStream, first_message, is_local, no_start};
-use crate::host::{ChunkReader, blocking};
-use crate::limits::{BLOB_READERS_MAX, BLOB_SMALL_BYTES, BLOB_TIMEOUT, UPLOAD_TTL};
+use super::chunks::receive_bytes;
+use super::{NodeService, first_message, no_start};
+use crate::host::ChunkReader;
+use crate::limits::UPLOAD_TTL;
 
-/// Limits the number of concurrent blob transfers.
-#[derive(Debug, Clone)]
-pub(crate) struct TransferLimiter(Arc<Semaphore>);
-
-impl Default for TransferLimiter {
-    fn default() -> Self {
-        Self(Arc::new(Semaphore::new(BLOB_READERS_MAX)))
-    }
-}
-
-impl TransferLimiter {
-    /// Acquires a transfer slot. Other nodes fail fast and try another source; requests on behalf of users wait.
-    async fn acquire(&self, wait: bool) -> Result<OwnedSemaphorePermit, ApiError> {
-        let full = || ApiError::exhausted("node", "too many concurrent blob transfers");
-        let semaphore = Arc::clone(&self.0);
-        if wait {
-            let acquired = tokio::time::timeout(BLOB_TIMEOUT.to_std(), semaphore.acquire_owned()).await;
-            return acquired.ok().and_then(Result::ok).ok_or_else(full);
-        }
-        semaphore.try_acquire_owned().map_err(|_| full())
-    }
-}
-
-/// Streams a blob from an offset. Another node needs a grant.
-pub(super) async fn get(
-    service: &NodeService,
-    request: &Request<GetBlobRequest>,
-) -> Result<ResponseStream<Chunk>, ApiError> {
-    let caller = request.extensions().get::<Caller>();
-    let node = caller.and_then(|caller| caller.peer.as_ref());
-    let node = node.filter(|peer| peer.role == Role::Agent && !is_local(request));
-    let wait = node.is_none();
-    let GetBlobRequest {
-        digest,
-        offset,
-        length,
-        grant,
-    } = request.get_ref().clone();
-    let digest = parse(&digest)?;
-    if let Some(node) = node {
-        service.images.check_grant(&node.id, &grant, digest).await?;
-    }
-    let store = Arc::clone(service.images.store());
-    let size = store.blob_size(digest).unwrap_or(0);
-    let permit = match size > BLOB_SMALL_BYTES {
-        true => Some(service.readers.acquire(wait).await?),
-        false => None,
-    };
-    let reader = blocking(move || store.read_blob(digest, offset)).await?;
-    Ok(send_bytes(move |sink| {
-        let _permit = permit;
-        let limit = if length == 0 { u64::MAX } else { length };
-        io::copy(&mut reader.take(limit), sink)
-            .map(drop)
-            .map_err(|error| read_error(&error))
-    }))
-}
-
-fn parse(digest: &str) -> Result<Digest, ApiError> {
+pub(super) fn parse(digest: &str) -> Result<Digest, ApiError> {
     digest
         .parse()
         .map_err(|error| ApiError::invalid("digest", format!("{error}")))

@@ -4,6 +4,7 @@
 //! **Invariant:** every RPC lists the roles that may call it. Servers act on behalf of users they have already
 //! authorized.
 
+mod blob_source;
 mod blobs;
 pub(crate) mod build;
 mod chunks;
@@ -35,9 +36,10 @@ use gantry_proto::api::{
 use gantry_proto::internal::node_agent_server::NodeAgent;
 use gantry_proto::internal::{
     BackUpVolumeReply, BackUpVolumeRequest, CancelBackupRequest, CheckBackupsRequest, CheckIsolationReply,
-    DescribeMoveReply, DescribeMoveRequest, FetchManifestRequest, FreezeVolumesRequest, GetBlobRequest,
-    PinImageRequest, PrepareRestoreRequest, PullVolumeRequest, PutManifestRequest, RenameVolumeRequest,
-    RetainBlobRequest, SnapshotList, UploadPiece, UploadReply, UploadRequest, UsageQuery, UsageSums, VolumeRepository,
+    DescribeMoveReply, DescribeMoveRequest, FetchManifestRequest, FreezeVolumesRequest, GetBlobRequest, HashBlobReply,
+    MakeDeltaReply, MakeDeltaRequest, PinImageRequest, PrepareRestoreRequest, PullVolumeRequest, PutManifestRequest,
+    RenameVolumeRequest, RetainBlobRequest, SnapshotList, UploadPiece, UploadReply, UploadRequest, UsageQuery,
+    UsageSums, VolumeRepository,
 };
 use gantry_rpc::require;
 use gantry_rpc::status::{from_error, to_error};
@@ -56,7 +58,7 @@ use crate::limits::{GC_INTERVAL, GC_RETRY, LAYER_CHECK_INTERVAL, LOG_EXPIRY_INTE
 use crate::moves::Moves;
 use crate::node::context::Shared;
 use crate::usage::Recorder;
-pub(crate) use blobs::TransferLimiter;
+pub(crate) use blob_source::TransferLimiter;
 pub(crate) use diagnostics::Diagnostics;
 use registry::Registries;
 
@@ -349,7 +351,17 @@ impl NodeAgent for NodeService {
 
     async fn get_blob(&self, request: Request<GetBlobRequest>) -> Result<Response<Self::GetBlobStream>, Status> {
         authorize(&request, &[Role::Agent, Role::Server])?;
-        respond(blobs::get(self, &request).await)
+        respond(blob_source::get(self, &request).await)
+    }
+
+    async fn hash_blob(&self, request: Request<GetBlobRequest>) -> Result<Response<HashBlobReply>, Status> {
+        authorize(&request, &[Role::Agent])?;
+        respond(blob_source::hash(self, &request).await)
+    }
+
+    async fn make_delta(&self, request: Request<MakeDeltaRequest>) -> Result<Response<MakeDeltaReply>, Status> {
+        authorize(&request, &[Role::Agent])?;
+        respond(blob_source::make_delta(self, &request).await)
     }
 
     async fn describe_move(
@@ -426,7 +438,7 @@ impl NodeAgent for NodeService {
         request: Request<ExportImageRequest>,
     ) -> Result<Response<Self::ExportImageStream>, Status> {
         authorize(&request, &[Role::Server])?;
-        respond(engine::archives::export(self, request.into_inner()))
+        respond(engine::archives::export(self, request.into_inner()).await)
     }
 
     async fn remove_image(&self, request: Request<RemoveImageRequest>) -> Result<Response<RemoveImageReply>, Status> {

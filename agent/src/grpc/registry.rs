@@ -310,6 +310,7 @@ impl Transfer {
         };
         let mut pushed = Vec::new();
         for reference in references {
+            self.images.complete(reference.clone()).await?;
             // Keep the compressed copies until the push completes.
             let lease = Arc::new(self.store().lease_in_memory(COMPRESSED_TTL));
             let image = match request.uncompressed {

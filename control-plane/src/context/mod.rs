@@ -15,6 +15,7 @@ pub mod lookup;
 mod peer_addresses;
 mod peer_builds;
 mod pending_tunnels;
+mod receivers;
 pub mod retries;
 pub mod term;
 pub mod watch_engine;
@@ -45,6 +46,7 @@ use self::isolation::Isolation;
 pub use self::peer_addresses::PeerAddresses;
 pub use self::peer_builds::{Build, PeerBuilds};
 use self::pending_tunnels::PendingTunnels;
+use self::receivers::Receivers;
 use self::term::{TermHandle, Warmup};
 pub use self::watches::{OpenWatch, Watches};
 
@@ -104,6 +106,8 @@ pub struct Components {
     pub watches: Watches,
     /// The connections that wait for a reverse tunnel.
     pub pending_tunnels: PendingTunnels,
+    /// The nodes that are receiving blobs.
+    pub receivers: Receivers,
     /// The comparisons of the servers' states.
     pub comparisons: Comparisons,
     /// The state of this server's scheduled backups, if it has any.

@@ -7,13 +7,14 @@
 use std::time::Duration;
 
 use gantry_leader::image_access;
+use gantry_model::object::Node;
 use gantry_model::{ApiError, Digest, DurationMs, ImageReference, Name, NodeId, Timestamp};
 use gantry_proto::internal::{AuthorizeFetchReply, AuthorizeFetchRequest, LocateImageReply, LocateImageRequest};
 use gantry_state::State;
 use serde::{Deserialize, Serialize};
 
 use super::contents::{holders, is_known, rendezvous_order};
-use super::nodes::holder;
+use super::nodes::{holder, ready};
 use super::{auth, resolve_cluster_reference};
 use crate::context::Context;
 
@@ -22,6 +23,9 @@ const GRANT_TTL: DurationMs = DurationMs::secs(3600);
 
 /// Time to wait for the latest state before a negative answer. It is well below the 3 s for which agents wait.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The receivers that are sent to a node: its predecessor in the chain, and one more in case that fails.
+const RECEIVERS_MAX: usize = 2;
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Grant {
@@ -105,9 +109,26 @@ fn locate_in(
     }
     // Each requesting node gets a different order, to spread the load across holders.
     let others = rendezvous_order(nodes.into_iter().filter(|holder| holder.id != node), &node.to_string());
-    reply.holders = others.into_iter().map(holder).collect();
+    let earlier = match request.receiving.parse() {
+        Ok(blob) => context.receivers.join(blob, node, context.env.monotonic()),
+        Err(_) => Vec::new(),
+    };
+    let receivers = earlier.into_iter().flat_map(|id| ready(state, id)).collect();
+    let zone = state.node(node).and_then(Node::zone);
+    reply.holders = best_first(receivers, others, zone).into_iter().map(holder).collect();
     reply.digest = digest.to_string();
     Ok(reply)
+}
+
+/// Orders the sources for a node in `zone`. Its own zone comes first, so that one copy enters it. Then the latest receivers come before
+/// the holders, whose links are busy with the heads of the chains.
+fn best_first<'a>(mut receivers: Vec<&'a Node>, mut holders: Vec<&'a Node>, zone: Option<&String>) -> Vec<&'a Node> {
+    receivers.sort_by_key(|node| node.zone() != zone);
+    receivers.truncate(RECEIVERS_MAX);
+    holders.retain(|holder| receivers.iter().all(|receiver| receiver.id != holder.id));
+    let mut sources = [receivers, holders].concat();
+    sources.sort_by_key(|node| node.zone() != zone);
+    sources
 }
 
 /// Resolves a reference, within what `namespace` may use unless that is empty.

@@ -131,7 +131,7 @@ impl Transfer {
             digest: self.digest.to_string(),
             offset: self.position,
             length: self.end - self.position,
-            grant: String::new(),
+            ..GetBlobRequest::default()
         };
         let mut agent = agent(&self.context, node).max_decoding_message_size(CHUNK_BYTES_MAX);
         call(node, STALL_TIMEOUT, agent.get_blob(request)).await

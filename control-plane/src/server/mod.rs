@@ -156,6 +156,7 @@ async fn serve(config: ServerConfig, keys: Keyring, shutdown: &CancellationToken
             peer_builds,
             watches: Default::default(),
             pending_tunnels: Default::default(),
+            receivers: Default::default(),
             comparisons: Default::default(),
             backup_schedule: Default::default(),
             clock_history: Default::default(),

@@ -120,6 +120,7 @@ impl BaseImages for BaseImageProvider {
             self.runtime.block_on(self.images.follow_tag(wanted.reference))?;
         }
         if let Some(digest) = self.find_local(wanted).filter(|_| !may_be_stale) {
+            self.runtime.block_on(self.images.complete(digest))?;
             return Ok(digest);
         }
         if let Some(digest) = self.fetch_from_cluster(wanted)? {

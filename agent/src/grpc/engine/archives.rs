@@ -19,7 +19,7 @@ use crate::drivers::images::wire_info;
 use crate::host::ChunkReader;
 
 /// Exports images as an archive.
-pub(in crate::grpc) fn export(
+pub(in crate::grpc) async fn export(
     service: &NodeService,
     request: ExportImageRequest,
 ) -> Result<ResponseStream<Chunk>, ApiError> {
@@ -31,6 +31,9 @@ pub(in crate::grpc) fn export(
     let images: Vec<_> = found.collect::<Result<_, _>>()?;
     if request.files {
         return export_files(store, &images);
+    }
+    for image in &images {
+        service.images.complete(image.clone()).await?;
     }
     let format = if request.oci {
         Format::Oci

@@ -43,6 +43,9 @@ pub(super) async fn commit(
         "" => None,
         text => Some(parse_reference(text)?),
     };
+    if let Ok(base) = container.image_digest.parse::<Digest>() {
+        service.images.complete(base).await?;
+    }
     let should_pause = request.pause && container.state.status == ContainerStatus::Running;
     if should_pause {
         containers.freeze(id, true).await?;

@@ -168,6 +168,10 @@ pub(super) async fn tag(service: &NodeService, request: TagImageRequest) -> Resu
                 .hint("omit the @ and the digest"),
         );
     }
+    // A tagged image is reported to the cluster as a copy.
+    if let Ok(source) = service.images.store().find(&request.source) {
+        service.images.complete(source).await?;
+    }
     let named = with_store(service, move |store| {
         let image = find(store, &request.source)?;
         // For a multi-platform image, tag the whole index.

@@ -395,7 +395,7 @@ impl Engine for NodeService {
         &self,
         request: Request<api::ExportImageRequest>,
     ) -> Result<Response<Self::ExportImageStream>, Status> {
-        respond(archives::export(self, authorized(request)?))
+        respond(archives::export(self, authorized(request)?).await)
     }
 
     async fn remove_image(

@@ -115,6 +115,7 @@ impl Server {
         drop(servers);
         let context = Arc::new(Context::from(Components {
             pending_tunnels: Default::default(),
+            receivers: Default::default(),
             comparisons: Default::default(),
             backup_schedule: Default::default(),
             clock_history: Default::default(),

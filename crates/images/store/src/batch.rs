@@ -30,7 +30,7 @@ pub(crate) struct NewImage {
     /// Also register those manifests of an index that are only blobs so far. Anyone who can add an image can store a manifest as a
     /// blob, and have it name the content of others.
     pub(crate) trusts_members: bool,
-    /// Accept a layer that was assembled from a delta in place of its blob. Whoever adds an image from outside must present the blob.
+    /// Accept a layer that was assembled from a delta in place of its blob. A user who adds an image from outside must present the blob.
     pub(crate) accepts_assembled: bool,
 }
 
@@ -190,10 +190,11 @@ impl<'a> Batch<'a> {
         let allow_artifact = image.allow_artifact;
         let store = self.store;
         let mut missing = 0;
+        let mut lacks_blobs = false;
         for blob in manifest.blobs() {
             self.pin(blob.digest);
             match store.blobs.size(blob.digest) {
-                None if image.accepts_assembled && store.can_do_without(digest, blob.digest) => {}
+                None if image.accepts_assembled && store.can_do_without(digest, blob.digest) => lacks_blobs = true,
                 None => missing += 1,
                 found if found != blob.size => {
                     return Err(ImageError::SizeMismatch {
@@ -216,6 +217,7 @@ impl<'a> Batch<'a> {
             config: manifest.config.digest,
             layers: manifest.layers.iter().map(|layer| layer.digest).collect(),
             chain: Vec::new(),
+            lacks_blobs,
             size: ByteSize(manifest.layers.iter().filter_map(|layer| layer.size).sum()),
             platform: String::new(),
             created_at: None,

@@ -32,6 +32,9 @@ pub(crate) struct Entry {
     pub(crate) layers: Vec<Digest>,
     /// Chain IDs of the layers, in the same order. Empty if the manifest is not a runnable image.
     pub(crate) chain: Vec<Digest>,
+    /// Some layers were assembled from deltas, so their blobs need not be stored.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) lacks_blobs: bool,
     /// Total size of the layer blobs.
     pub(crate) size: ByteSize,
     /// The platform, such as `linux/amd64`.

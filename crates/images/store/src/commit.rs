@@ -222,6 +222,11 @@ impl Store {
             staged.digest,
             staged.size,
         );
+        // The images that lack the blob of an assembled layer depend on its record.
+        if record.is_assembled {
+            self.record_diff_id(blob.digest, record.diff_id);
+            return Ok(blob);
+        }
         record.blob = Some(blob.clone());
         self.blobs.write_record(chain, &record)?;
         Ok(blob)
@@ -236,15 +241,16 @@ impl Store {
     ) -> Result<Option<Descriptor>> {
         let Some(blob) = &record.blob else { return Ok(None) };
         lease.retain(GcNode::Blob(blob.digest))?;
+        if record.is_assembled {
+            return self.verified_source(lease, blob, record.diff_id);
+        }
         let is_present = self.blobs.size(blob.digest).is_some();
         if !record.built_locally {
-            let stored = match is_present {
-                true => Some(blob.clone()),
-                false => self.other_source(record),
+            return if is_present {
+                Ok(Some(blob.clone()))
+            } else {
+                Err(ImageError::not_found("blob", blob.digest))
             };
-            let stored = stored.ok_or_else(|| ImageError::not_found("blob", blob.digest))?;
-            lease.retain(GcNode::Blob(stored.digest))?;
-            return Ok(Some(stored));
         }
         let has_requested_compression = blob.media_type == compression.to_compression().layer_media_type();
         Ok((is_present && has_requested_compression).then(|| blob.clone()))

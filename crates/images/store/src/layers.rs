@@ -19,7 +19,6 @@ use gantry_model::Digest;
 
 use crate::blobs::{check_digest, create_layer_dir};
 use crate::catalog::Entry;
-use crate::document::Manifest;
 use crate::error::{ImageError, Result};
 use crate::keyed_lock::KeyedGuard;
 use crate::layer_record::{LayerRecord, LayerStats, chain_ids, content_digest, measure};
@@ -38,6 +37,8 @@ pub(crate) struct LayerPlan {
     pub(crate) diff_id: Digest,
     pub(crate) chain: Digest,
     pub(crate) parent: Option<Digest>,
+    /// The image whose files the layer may share.
+    pub(crate) previous: Option<Digest>,
 }
 
 impl LayerPlan {
@@ -64,6 +65,7 @@ pub(crate) fn plan(layers: &[Descriptor], diff_ids: &[Digest]) -> Vec<LayerPlan>
         diff_id: *diff_id,
         chain: *chain,
         parent,
+        previous: None,
     };
     numbered.map(layer).collect()
 }
@@ -133,12 +135,21 @@ impl Store {
     /// Fails if the image is missing, if a layer is corrupt or malicious, or on an I/O error. No partial layer is left
     /// behind.
     pub fn unpack(&self, digest: Digest) -> Result<Vec<PathBuf>> {
+        self.unpack_after(digest, None)
+    }
+
+    /// Like [`Store::unpack`], and stores only once the files that the image `previous` has too. A user of the new image can see
+    /// which those are, and so must have access to `previous`.
+    ///
+    /// # Errors
+    /// As [`Store::unpack`].
+    pub fn unpack_after(&self, digest: Digest, previous: Option<Digest>) -> Result<Vec<PathBuf>> {
         let (pinned, image, Entry { chain, layers, .. }) = self.pin_image(digest)?;
         self.touch(image);
         let mut sources = chain.iter().zip(&layers);
         if !sources.all(|(chain, blob)| self.is_unpacked_from(*chain, *blob)) {
-            let manifest = Manifest::parse(image, &self.blobs.read_document(image)?)?;
-            self.unpack_missing(plan(&manifest.layers, &self.config(image)?.diff_ids))?;
+            let layers = self.layers_of(image)?.into_iter();
+            self.unpack_missing(layers.map(|layer| LayerPlan { previous, ..layer }).collect())?;
         }
         let dirs = self.lower_dirs(chain.iter().copied())?;
         drop(pinned);
@@ -217,13 +228,13 @@ impl Store {
     pub(crate) fn unpack_received(&self, layer: LayerPlan) -> Result<()> {
         let digest = layer.blob.digest;
         if self.blobs.has_layer(layer.chain) && self.blobs.layer_record(layer.chain).is_none() {
-            self.check_diff_id(&layer)?;
+            self.check_diff_id(&layer.blob, layer.diff_id)?;
             return self.rebuild_record(&layer);
         }
         let Some(staged) = self.begin_layer(layer.clone())? else {
             return match self.is_unpacked_from(layer.chain, digest) {
                 true => Ok(()),
-                false => self.check_diff_id(&layer),
+                false => self.check_diff_id(&layer.blob, layer.diff_id),
             };
         };
         with_decompressed(self.blobs.open_blob(digest)?, |plain| staged.extract(plain))

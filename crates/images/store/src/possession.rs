@@ -19,7 +19,7 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 use crate::blobs::check_digest;
 use crate::error::{ImageError, Result};
 use crate::layer_record::LayerRecord;
-use crate::layers::LayerPlan;
+use crate::lease::{GcNode, Lease};
 use crate::limits::Limits;
 use crate::store::Store;
 
@@ -54,12 +54,33 @@ impl Store {
         used.max_by_key(|image| self.last_used(*image))
     }
 
-    /// Returns a stored blob of the layer of `record`, which some image has in another compression.
-    pub(crate) fn other_source(&self, record: &LayerRecord) -> Option<Descriptor> {
-        let mut blobs = self.blobs.list_blobs().ok()?.into_iter();
-        let blob = blobs.find(|blob| self.is_known_source(*blob, record))?;
-        let media_type = self.blobs.compression(blob).ok()?.layer_media_type();
-        Some(Descriptor::new(media_type, blob, self.blobs.size(blob)?))
+    /// Returns a stored blob that decompresses to `diff_id`, preferably `named`, and retains it. A delta shows only that an image has a
+    /// layer's content, not that the blob which the image names has, so that blob must not get into other images unchecked.
+    pub(crate) fn verified_source(
+        &self,
+        lease: &Lease,
+        named: &Descriptor,
+        diff_id: Digest,
+    ) -> Result<Option<Descriptor>> {
+        let mark = diff_id_mark(diff_id);
+        if self.has_mark(named.digest, &mark) || self.check_diff_id(named, diff_id).is_ok() {
+            return Ok(Some(named.clone()));
+        }
+        let mut blobs = self.blobs.list_blobs()?.into_iter();
+        let Some(blob) = blobs.find(|blob| *blob == diff_id || self.has_mark(*blob, &mark)) else {
+            return Ok(None);
+        };
+        lease.retain(GcNode::Blob(blob))?;
+        let media_type = self.blobs.compression(blob)?.layer_media_type();
+        Ok(self
+            .blobs
+            .size(blob)
+            .map(|size| Descriptor::new(media_type, blob, size)))
+    }
+
+    /// Records that a stored blob decompresses to `diff_id`.
+    pub(crate) fn record_diff_id(&self, blob: Digest, diff_id: Digest) {
+        self.set_mark(blob, &diff_id_mark(diff_id));
     }
 
     /// Returns whether `blob` is already known to decompress to the layer of `record`.
@@ -70,15 +91,15 @@ impl Store {
     }
 
     /// Checks that a layer's blob decompresses to its diff ID, without unpacking it.
-    pub(crate) fn check_diff_id(&self, layer: &LayerPlan) -> Result<()> {
-        let blob = layer.blob.digest;
+    pub(crate) fn check_diff_id(&self, layer: &Descriptor, diff_id: Digest) -> Result<()> {
+        let blob = layer.digest;
         let what = format!("layer {blob} (decompressed)");
         let failed = |error: io::Error| ImageError::reading(what.clone())(error);
         let (_, plain) = decompress(self.blobs.open_blob(blob)?).map_err(failed)?;
-        let mut hashing = HashingReader::new(plain.take(Limits::layer(layer.blob.size).bytes));
+        let mut hashing = HashingReader::new(plain.take(Limits::layer(layer.size).bytes));
         io::copy(&mut hashing, &mut io::sink()).map_err(failed)?;
-        check_digest(&what, layer.diff_id, hashing.digest())?;
-        self.set_mark(blob, &diff_id_mark(layer.diff_id));
+        check_digest(&what, diff_id, hashing.digest())?;
+        self.record_diff_id(blob, diff_id);
         Ok(())
     }
 

@@ -47,7 +47,7 @@ impl Store {
         lease.retain(GcNode::Blob(blob.digest))?;
         let incoming = Arc::default();
         let (received, unpacked) = thread::scope(|scope| {
-            let unpacking = scope.spawn(|| self.unpack_incoming(lease, image, blob.digest, &incoming));
+            let unpacking = scope.spawn(|| self.unpack_incoming(lease, image, blob.digest, None, &incoming));
             // Keep receiving if unpacking fails: only the digest shows whether the layer or the transfer is at fault.
             let received = self.receive_blob(blob, offset, source, &incoming);
             (received, unpacking.join())
@@ -86,6 +86,7 @@ impl Store {
     }
 
     /// Unpacks the layer `blob` of an image, whose manifest and config are present, as it arrives. The lease retains the layer.
+    /// `previous` is as in [`Store::unpack_after`].
     ///
     /// # Errors
     /// Fails if the blob is not received intact, or as [`Store::unpack`].
@@ -94,6 +95,7 @@ impl Store {
         lease: &Lease,
         image: Digest,
         blob: Digest,
+        previous: Option<Digest>,
         incoming: &Arc<IncomingBlob>,
     ) -> Result<()> {
         let layer = self.layer_of(image, blob)?;
@@ -101,7 +103,7 @@ impl Store {
         if self.blobs.has_layer(layer.chain) {
             return Ok(());
         }
-        let staged = self.stage_layer(layer, None)?;
+        let staged = self.stage_layer(LayerPlan { previous, ..layer }, None)?;
         // The layer's record will name the blob as its source, and a decoder need not read to the verified end.
         let verified_end = incoming.reader(u64::MAX);
         with_decompressed(incoming.reader(0), |plain| staged.extract(plain.chain(verified_end)))

@@ -163,7 +163,8 @@ impl Store {
         let Some(entry) = self.state().catalog.images.get(&digest).cloned() else {
             return Ok(None);
         };
-        let is_missing = |blob: &Digest| self.blobs.size(*blob).is_none() && !self.can_do_without(digest, *blob);
+        let is_missing =
+            |blob: &Digest| self.blobs.size(*blob).is_none() && !(entry.lacks_blobs && entry.layers.contains(blob));
         let missing: Vec<_> = entry.blobs(digest).filter(is_missing).collect();
         if !missing.is_empty() {
             let references = self.state().catalog.references(digest);

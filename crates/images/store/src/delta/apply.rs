@@ -133,7 +133,7 @@ impl Store {
     /// a delta is not worth asking for. The lease retains the listed layers.
     ///
     /// # Errors
-    /// Fails if an image is missing, or on an I/O error.
+    /// Fails if those documents are missing, or on an I/O error.
     pub fn delta_base(
         &self,
         lease: &Lease,
@@ -142,13 +142,16 @@ impl Store {
         previous: Digest,
     ) -> Result<Option<DeltaBase>> {
         let layers = self.layers_of(image)?;
-        let layer = self.layer_of(image, blob)?;
+        let layer = LayerPlan {
+            previous: Some(previous),
+            ..self.layer_of(image, blob)?
+        };
         let is_repeated = layers.iter().filter(|layer| layer.blob.digest == blob).count() > 1;
         // A layer that was unpacked from another blob is available only to those who present theirs.
         if is_repeated || self.blobs.has_layer(layer.chain) {
             return Ok(None);
         }
-        let mut replaced = lookup(&self.state().catalog, previous)?.1.chain.clone();
+        let mut replaced = self.chain_of(previous);
         replaced.retain(|chain| layers.iter().all(|layer| layer.chain != *chain));
         let similar = self.similar_layers(&layer, replaced);
         let blocks = BTreeMap::new();
@@ -193,18 +196,21 @@ impl Store {
     /// # Errors
     /// Fails if the image's documents are missing or invalid.
     pub fn retain_assembled(&self, lease: &Lease, image: Digest, blob: Digest) -> Result<bool> {
-        lease.retain(GcNode::Layer(self.layer_of(image, blob)?.chain))?;
-        Ok(self.can_do_without(image, blob))
+        let chain = self.layer_of(image, blob)?.chain;
+        lease.retain(GcNode::Layer(chain))?;
+        let is_assembled = self.can_do_without(image, blob);
+        // The fetch that assembled it may have been interrupted, or may still be running.
+        if is_assembled && self.blobs.unsynced()?.contains(&(chain, self.boot_id.clone())) {
+            self.sync_layer(chain)?;
+        }
+        Ok(is_assembled)
     }
 
-    /// Returns whether an image can be run but not copied, because a layer that was assembled from a delta has no blob.
+    /// Returns whether an image can be run but not copied, because it was registered without the blob of an assembled layer.
+    /// [`Store::commit_image`] ends that once the blobs are stored.
     #[must_use]
     pub fn lacks_blobs(&self, image: Digest) -> bool {
-        let Ok(entry) = lookup(&self.state().catalog, image).map(|(_, entry)| entry.clone()) else {
-            return false;
-        };
-        let mut layers = entry.chain.iter().zip(&entry.layers);
-        layers.any(|(chain, blob)| self.blobs.size(*blob).is_none() && self.is_assembled(*chain, *blob))
+        lookup(&self.state().catalog, image).is_ok_and(|(_, entry)| entry.lacks_blobs)
     }
 
     /// Returns whether every layer of an image that comes from `blob` has been assembled from a delta.

@@ -5,7 +5,7 @@ use std::fs;
 use std::io::Read;
 use std::sync::Arc;
 
-use gantry_image_store::{BlockKey, DeltaBase, Descriptor, IncomingBlob, Lease, Store, is_delta_of};
+use gantry_image_store::{BlockKey, DeltaBase, Descriptor, IncomingBlob, LayerCompression, Lease, Store, is_delta_of};
 use gantry_model::{Digest, DurationMs};
 
 use crate::fixtures::{TarBuilder, TestStore, docker_archive, names, noise, reference, tree};
@@ -105,8 +105,12 @@ fn a_delta_gives_the_same_files_without_the_blob() {
     assert!(tree(&store.unpack(update.new).unwrap()[0]) == expected);
     assert_eq!(store.verify(&NONE, false).unwrap(), []);
 
-    assert!(store.lacks_blobs(update.new));
     update.send(update.layer.digest);
+    assert!(
+        store.lacks_blobs(update.new),
+        "the blob may have come for another image"
+    );
+    store.commit_image(update.new).unwrap();
     assert!(!store.lacks_blobs(update.new));
     assert!(is_delta_of(store.open_blob(delta.digest).unwrap(), update.layer.digest));
     assert!(!is_delta_of(store.open_blob(delta.digest).unwrap(), update.old));
@@ -131,8 +135,21 @@ fn an_assembled_layer_survives_a_reboot_and_is_verified() {
     let layer = store.unpack(update.new).unwrap().remove(0);
     store.sync_layers().unwrap();
     fs::write(layer.join("new"), noise(5000, 3)).unwrap();
-    assert_eq!(store.verify(&NONE, true).unwrap().len(), 2, "the layer and its image");
-    assert!(store.info(update.new).is_err());
+    assert_eq!(store.verify(&NONE, true).unwrap().len(), 1);
+    assert!(store.lacks_blobs(update.new) && store.unpack(update.new).is_err());
+}
+
+#[test]
+fn a_build_gets_a_blob_of_an_assembled_layer_once_one_has_been_verified() {
+    let update = Update::small();
+    update.assemble();
+    let store = &update.receiver.store;
+    store.commit_runnable(update.new).unwrap();
+    let chain = store.top_layer(update.new).unwrap().unwrap();
+    assert!(store.layer_blob(&update.lease, chain, LayerCompression::Gzip).is_err());
+    update.send(update.layer.digest);
+    let blob = store.layer_blob(&update.lease, chain, LayerCompression::Gzip).unwrap();
+    assert_eq!(blob.digest, update.layer.digest);
 }
 
 #[test]
@@ -187,7 +204,7 @@ fn a_blob_is_readable_as_it_arrives_and_ends_only_if_it_is_intact() {
             incoming.reader(100).read_exact(&mut start).unwrap();
             drop(resume);
             assert_eq!(start, bytes[100..1000]);
-            let unpacked = store.unpack_incoming(&update.lease, update.new, update.layer.digest, &incoming);
+            let unpacked = store.unpack_incoming(&update.lease, update.new, update.layer.digest, None, &incoming);
             assert_eq!(unpacked.is_ok(), is_intact);
             assert_eq!(incoming.reader(0).read_to_end(&mut Vec::new()).is_ok(), is_intact);
         });

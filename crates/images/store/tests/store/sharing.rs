@@ -19,7 +19,10 @@ fn layer() -> TarBuilder {
 fn unpack(world: &TestStore, name: &str, layer: TarBuilder) -> PathBuf {
     let image = world.store.load(docker_archive(name, &[layer.end()]).as_slice());
     let image = image.expect("loaded").remove(0);
-    world.store.unpack(image.digest).expect("unpacked").remove(0)
+    let previous = world.store.previous_version("shop", &reference(name));
+    let mut layers = world.store.unpack_after(image.digest, previous).expect("unpacked");
+    world.store.record_use(image.digest, "shop", &reference(name));
+    layers.remove(0)
 }
 
 fn inode(layer: &Path, path: &str) -> u64 {
@@ -41,6 +44,8 @@ fn an_unchanged_file_is_shared_and_outlives_the_old_layer() {
     let is_linked = inode(&old, "large") == inode(&new, "large");
     assert_ne!(is_linked, has_reflinks(&world, &old.join("large")));
     assert!(fs::read_to_string(old.join("a")).unwrap() == content);
+    let unrelated = unpack(&world, "y:1", layer());
+    assert_ne!(inode(&unrelated, "large"), inode(&old, "large"));
 
     world.store.remove(&reference("x:1").into(), &BTreeSet::new()).unwrap();
     assert!(!old.exists());

@@ -27,6 +27,9 @@ use crate::xattr::is_node_specific;
 /// A smaller file takes at most two blocks, and is written faster than it is looked up.
 const SHARED_BYTES_MIN: u64 = 8 << 10;
 
+/// Far below the 65,000 links that ext4 allows, so that another layer cannot use up those that this one's own hard links need.
+const LINKS_MAX: u64 = 1000;
+
 /// Cron, Postfix and logrotate refuse configuration files, queues and logs that have several links.
 const NEVER_LINKED: [&str; 2] = ["etc", "var"];
 
@@ -63,6 +66,7 @@ impl OtherLayers {
         let status = file.metadata().ok().filter(|status| status.len() == size)?;
         let place = EntryAt::find(root, path, Resolve::NoSymlinks).ok()?;
         let may_link = !NEVER_LINKED.iter().any(|directory| path.starts_with(directory))
+            && status.nlink() < LINKS_MAX
             && !self.linked.contains(&status.ino())
             && has_metadata(&place, &status, metadata);
         (may_link || !self.lacks_reflinks).then(|| Candidate {

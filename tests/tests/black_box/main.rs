@@ -13,6 +13,7 @@ mod data;
 mod data_directories;
 mod dev;
 mod disk_pressure;
+mod distribution;
 mod docker;
 mod dockerfiles;
 mod docs;

@@ -51,10 +51,12 @@ class Gantry(workload.System):
             command += ["--join", "10.77.0.1:7600", "--token-file", self.token_file("server")]
         self.servers[host] = self.lab.spawn(host, "server.log", command)
 
-    def spawn_agent(self, *options):
-        parent = f"gantry-{self.lab.name}-h1"
+    def agent_command(self, host):
         command = [binary(), "agent", "--join", "10.77.0.1:7600", "--token-file", self.token_file("agent")]
-        self.agent = self.lab.spawn("h1", "agent.log", [*command, "--advertise", "10.77.0.1:7601", "--cgroup-parent", parent, *options])
+        return [*command, "--advertise", f"10.77.0.{host[1:]}:7601", "--cgroup-parent", f"gantry-{self.lab.name}-{host}"]
+
+    def spawn_agent(self, *options):
+        self.agent = self.lab.spawn("h1", "agent.log", [*self.agent_command("h1"), *options])
 
     def start_agent(self, *options):
         self.spawn_agent(*options)

@@ -62,6 +62,15 @@ class Daemon:
         shutil.rmtree(self.directory, ignore_errors=True)
 
 
+def registry_config(directory, address):
+    return {
+        "version": "0.1",
+        "log": {"level": "error", "accesslog": {"disabled": True}},
+        "storage": {"filesystem": {"rootdirectory": str(directory)}},
+        "http": {"addr": address},
+    }
+
+
 class Registry(Daemon):
     """Docker's registry, plain HTTP on loopback."""
 
@@ -69,12 +78,7 @@ class Registry(Daemon):
         directory = pathlib.Path(directory)
         directory.mkdir()
         self.port = free_port()
-        config = {
-            "version": "0.1",
-            "log": {"level": "error", "accesslog": {"disabled": True}},
-            "storage": {"filesystem": {"rootdirectory": str(directory / "data")}},
-            "http": {"addr": f"127.0.0.1:{self.port}"},
-        }
+        config = registry_config(directory / "data", f"127.0.0.1:{self.port}")
         (directory / "config.yml").write_text(json.dumps(config))
         super().__init__(directory, [REGISTRY, "serve", str(directory / "config.yml")], self.responds)
 
@@ -117,4 +121,4 @@ def describe():
     return f"{os.cpu_count()} cores ({model}), Linux {os.uname().release}, {system}, load {os.getloadavg()[0]:.1f}"
 
 
-__all__ = ["DOCKER", "DOCKERD", "REGISTRY", "Docker", "Failed", "Registry", "describe", "missing", "peak_kib", "reset_peak"]
+__all__ = ["DOCKER", "DOCKERD", "REGISTRY", "Docker", "Failed", "Registry", "describe", "missing", "peak_kib", "registry_config", "reset_peak"]

@@ -14,17 +14,23 @@ def command(version, port=80):
     return ["/bin/sh", "-c", f"trap 'exit 0' TERM; /bin/busybox httpd -f -p {port} -r {realm(version)} & wait"]
 
 
-def processes(versions):
-    """Returns how many replicas of each version are in the process table."""
-    lines = []
+def command_lines():
+    """Returns the command line of every process by its PID."""
+    lines = {}
     # This is polled on the cores of the measured system. With pathlib, it took a sixth of all CPU time while Gantry scaled.
     for pid in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError):
             descriptor = os.open(f"/proc/{pid}/cmdline", os.O_RDONLY)
             try:
-                lines.append(os.read(descriptor, 4096))
+                lines[int(pid)] = os.read(descriptor, 4096)
             finally:
                 os.close(descriptor)
+    return lines
+
+
+def processes(versions):
+    """Returns how many replicas of each version are in the process table."""
+    lines = command_lines().values()
     endings = [f"\0-r\0{realm(version)}\0".encode() for version in versions]
     return [sum(line.endswith(ending) for line in lines) for ending in endings]
 

@@ -1,8 +1,10 @@
 //! Removes the confidential texts of a spec from the messages of its replicas, which every viewer can read.
 
-use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::ops::Range;
 
 use gantry_model::Text;
+use gantry_model::limits::{CONTAINER_MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX, truncate};
 use gantry_model::phase::Observed;
 use gantry_model::spec::{Container, EnvValue, HIDDEN, HealthTest, Hook, ProbeAction, ServiceSpec};
 
@@ -11,6 +13,9 @@ const DISTINCTIVE_BYTES_MIN: usize = 12;
 
 /// A shorter text would match too much to be hidden.
 const WORD_BYTES_MIN: usize = 4;
+
+/// The search steps that a message may take per byte. Only texts that repeat themselves need more, and the rest is then hidden.
+const STEPS_PER_BYTE: usize = 16;
 
 /// Parts of the names of variables and options that usually hold a credential.
 const CREDENTIAL_NAMES: [&str; 7] = ["PASS", "PW", "SECRET", "TOKEN", "KEY", "AUTH", "CREDENTIAL"];
@@ -26,14 +31,14 @@ pub(super) fn conceal(spec: &ServiceSpec, observed: &mut Observed) {
     if spec.confidential.is_empty() || !has_messages {
         return;
     }
-    let mut sensitive: Vec<&str> = Vec::new();
+    let mut sensitive: BTreeSet<&str> = BTreeSet::new();
     for container in spec.template.all() {
         sensitive.extend(programs(container).into_iter().map(String::as_str));
         for variable in container.spec.environment.iter() {
             if let EnvValue::Text(text) = &variable.value
                 && is_credential(&variable.name)
             {
-                sensitive.push(text);
+                sensitive.insert(text);
             }
         }
     }
@@ -42,19 +47,11 @@ pub(super) fn conceal(spec: &ServiceSpec, observed: &mut Observed) {
     let options = spec.confidential.iter().filter_map(|text| text.split_once('='));
     texts.extend(options.filter(|(name, _)| is_credential(name)).map(|(_, value)| value));
     texts.retain(|text| text.len() >= WORD_BYTES_MIN);
-    // One text may contain another.
-    texts.sort_by_key(|text| Reverse(text.len()));
-    let hide = |message: &mut Text| {
-        for text in &texts {
-            if message.contains(*text) {
-                *message = replace(message, text).into();
-            }
-        }
-    };
-    hide(&mut observed.message);
+    texts.sort_unstable();
+    observed.message = hide(&observed.message, &texts, MESSAGE_BYTES_MAX).into();
     if !observed.containers.is_empty() {
         for container in observed.containers.iter_mut() {
-            hide(&mut container.message);
+            container.message = hide(&container.message, &texts, CONTAINER_MESSAGE_BYTES_MAX).into();
         }
     }
 }
@@ -79,20 +76,50 @@ fn is_credential(name: &str) -> bool {
     CREDENTIAL_NAMES.iter().any(|part| name.contains(part))
 }
 
-/// Hides `text`, and a short one only where it is a whole word.
-fn replace(message: &str, text: &str) -> String {
+/// Returns the first `bytes_max` bytes of a message without the sorted `texts`. Only the original is searched, and overlapping
+/// matches share one replacement, so the length at most doubles, apart from the last replacement.
+fn hide(message: &str, texts: &[&str], bytes_max: usize) -> String {
+    let kept = truncate(message, bytes_max);
+    let mut steps_left = STEPS_PER_BYTE * kept.len();
     let mut result = String::new();
-    let mut copied = 0;
-    for (start, _) in message.match_indices(text) {
-        let end = start + text.len();
-        let is_inside_word =
-            message[..start].ends_with(char::is_alphanumeric) || message[end..].starts_with(char::is_alphanumeric);
-        if text.len() >= DISTINCTIVE_BYTES_MIN || !is_inside_word {
-            result.extend([&message[copied..start], HIDDEN]);
-            copied = end;
+    let mut hidden_until = 0;
+    for (start, character) in kept.char_indices() {
+        let end = match_end(message, start..kept.len(), texts, &mut steps_left);
+        if start >= hidden_until {
+            match end {
+                Some(_) => result.push_str(HIDDEN),
+                None => result.push(character),
+            }
+        }
+        hidden_until = hidden_until.max(end.unwrap_or(0));
+    }
+    result
+}
+
+/// Returns the end of the longest of the sorted `texts` at the start of `range`. A short text must be a whole word. The beginning
+/// of a text is enough where the message is cut: by `range`, or by an agent, which leaves an ellipsis.
+fn match_end(message: &str, range: Range<usize>, mut texts: &[&str], steps_left: &mut usize) -> Option<usize> {
+    let starts_word = !message[..range.start].ends_with(char::is_alphanumeric);
+    let mut longest = None;
+    for (index, byte) in message.as_bytes()[range.clone()].iter().enumerate() {
+        if *steps_left == 0 {
+            return Some(range.end);
+        }
+        *steps_left -= 1;
+        texts = &texts[texts.partition_point(|text| text.as_bytes().get(index) < Some(byte))..];
+        texts = &texts[..texts.partition_point(|text| text.as_bytes().get(index) == Some(byte))];
+        let Some(shortest) = texts.first() else { return longest };
+        let length = index + 1;
+        let end = range.start + length;
+        let Some(after) = message.get(end..) else { continue };
+        let is_word = starts_word && !after.starts_with(char::is_alphanumeric);
+        let is_whole = shortest.len() == length && (is_word || length >= DISTINCTIVE_BYTES_MIN);
+        let is_cut = (end == range.end && !after.is_empty()) || (length >= WORD_BYTES_MIN && after.starts_with('…'));
+        if is_whole || is_cut {
+            longest = Some(end);
         }
     }
-    result + &message[copied..]
+    longest
 }
 
 /// Returns the first word of each command of a container.
@@ -150,5 +177,25 @@ mod tests {
             conceal(&spec, &mut observed);
             assert_eq!(observed.message.as_str(), expected);
         }
+    }
+
+    #[test]
+    fn only_the_original_is_searched() {
+        assert_eq!(hide("a sesame", &["hidden", "sesame"], 99), "a <hidden>");
+        assert_eq!(hide("one-two-six é", &["one-two", "two-six"], 99), "<hidden> é");
+    }
+
+    #[test]
+    fn a_cut_reveals_no_prefix() {
+        assert_eq!(hide("a sesame b", &["sesame"], 5), "a <hidden>");
+        assert_eq!(hide("a sesam…", &["sesame"], 99), "a <hidden>…");
+        assert_eq!(hide("a sesam", &["sesame"], 99), "a sesam");
+    }
+
+    #[test]
+    fn an_expensive_search_hides_the_rest() {
+        let message = "a".repeat(100);
+        let text = format!("{message}b");
+        assert!(hide(&message, &[text.as_str()], 100).ends_with(HIDDEN));
     }
 }

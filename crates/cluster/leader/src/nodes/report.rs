@@ -39,6 +39,9 @@ pub fn report(state: &State, node: NodeId, id: ReplicaId, mut report: Report) ->
             if observed.started_at.is_none() {
                 observed.started_at = replica.observed.started_at;
             }
+            if observed.containers.len() > 2 * CONTAINERS_MAX {
+                observed.containers.truncate(2 * CONTAINERS_MAX);
+            }
             if let Some(spec) = state.effective_spec(replica) {
                 super::confidential::conceal(&spec, &mut observed);
             }
@@ -46,7 +49,6 @@ pub fn report(state: &State, node: NodeId, id: ReplicaId, mut report: Report) ->
                 observed.message = truncate(&observed.message, MESSAGE_BYTES_MAX).into();
             }
             if !observed.containers.is_empty() {
-                observed.containers.truncate(2 * CONTAINERS_MAX);
                 let share =
                     (TERMINATION_MESSAGES_BYTES_MAX / observed.containers.len()).min(TERMINATION_MESSAGE_BYTES_MAX);
                 for container in observed.containers.iter_mut() {

@@ -45,7 +45,11 @@ pub(super) fn conceal(spec: &ServiceSpec, observed: &mut Observed) {
     let mut texts: Vec<&str> = spec.confidential.iter().map(String::as_str).collect();
     texts.retain(|text| text.len() >= DISTINCTIVE_BYTES_MIN || !is_ordinary(text) || sensitive.contains(text));
     let options = spec.confidential.iter().filter_map(|text| text.split_once('='));
-    texts.extend(options.filter(|(name, _)| is_credential(name)).map(|(_, value)| value));
+    for (name, value) in options {
+        if value.len() >= DISTINCTIVE_BYTES_MIN || !is_ordinary(value) || is_credential(name) {
+            texts.push(value);
+        }
+    }
     texts.retain(|text| text.len() >= WORD_BYTES_MIN);
     texts.sort_unstable();
     observed.message = hide(&observed.message, &texts, MESSAGE_BYTES_MAX).into();
@@ -197,5 +201,14 @@ mod tests {
         let message = "a".repeat(100);
         let text = format!("{message}b");
         assert!(hide(&message, &[text.as_str()], 100).ends_with(HIDDEN));
+    }
+
+    #[test]
+    fn the_value_of_a_variable_is_hidden_alone() {
+        let spec = ServiceSpec {
+            confidential: vec!["LOGIN=hunter2".to_string(), "PORT=8080".to_string()].into(),
+            ..ServiceSpec::default()
+        };
+        assert_eq!(concealed_message(&spec, "hunter2 on 8080").as_str(), "<hidden> on 8080");
     }
 }

@@ -117,6 +117,7 @@ pub struct ServiceSpec {
     #[serde(default, skip_serializing_if = "str::is_empty")]
     pub source: Text,
     /// The texts in this spec, such as the values of variables, that are [hidden](Self::concealed) from those who may only view it.
+    /// An entry `NAME=VALUE` also hides the value in the messages of replicas.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub confidential: BoxedOrDefault<Vec<String>>,
 }

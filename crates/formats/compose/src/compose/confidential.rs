@@ -19,10 +19,16 @@ pub(super) fn mark_services(root: &Node, services: &mut BTreeMap<Name, ServiceSp
         let mut candidates = of_volumes.clone();
         let containers = spec.template.all().map(|container| container.name.as_str());
         let names: BTreeSet<&str> = containers.chain([name.as_str()]).collect();
-        for entry in names.into_iter().filter_map(|name| entries.get(name)) {
+        let own: Vec<&Node> = names.into_iter().filter_map(|name| entries.get(name)).collect();
+        for entry in &own {
             context.confidential.collect(entry, &mut candidates);
         }
         spec.mark_confidential(&candidates);
+        let mut marked: BTreeSet<String> = spec.confidential.iter().cloned().collect();
+        for entry in own {
+            context.confidential.collect_parts(entry, &mut marked);
+        }
+        spec.confidential = Vec::from_iter(marked).into();
     }
 }
 

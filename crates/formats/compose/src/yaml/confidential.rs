@@ -9,13 +9,17 @@ use crate::words::split;
 
 /// Texts that are not written in the manifest, and may therefore be passwords.
 #[derive(Debug, Default)]
-pub(crate) struct Confidential(RefCell<BTreeMap<Position, BTreeSet<String>>>);
+pub(crate) struct Confidential {
+    texts: RefCell<BTreeMap<Position, BTreeSet<String>>>,
+    /// The variables that are only a part of a scalar, as `NAME=VALUE`. The name shows whether a plain word is a credential.
+    parts: RefCell<BTreeMap<Position, BTreeSet<String>>>,
+}
 
 impl Confidential {
     /// Records a text.
     pub fn add(&self, place: Position, text: &str) {
         if !text.is_empty() {
-            let mut texts = self.0.borrow_mut();
+            let mut texts = self.texts.borrow_mut();
             texts.entry(place).or_default().insert(text.to_string());
         }
     }
@@ -34,9 +38,32 @@ impl Confidential {
         }
     }
 
+    /// Records a variable that is a part of a scalar, because a program may print it alone.
+    pub fn add_part(&self, place: Position, name: &str, value: &str) {
+        let mut parts = self.parts.borrow_mut();
+        parts.entry(place).or_default().insert(format!("{name}={value}"));
+    }
+
+    /// Adds to `marked` the parts of those scalars of a subtree that have a text in it. Others, such as an image, are public.
+    pub fn collect_parts(&self, node: &Node, marked: &mut BTreeSet<String>) {
+        match &node.value {
+            Value::Null => {}
+            Value::Scalar(_) => {
+                let texts = self.texts.borrow();
+                if texts.get(&node.place).is_some_and(|own| !own.is_disjoint(marked)) {
+                    marked.extend(self.parts.borrow().get(&node.place).into_iter().flatten().cloned());
+                }
+            }
+            Value::List(items) => items.iter().for_each(|item| self.collect_parts(item, marked)),
+            Value::Map(entries) => entries
+                .iter()
+                .for_each(|entry| self.collect_parts(&entry.value, marked)),
+        }
+    }
+
     /// Adds the texts of a subtree to `found`.
     pub fn collect(&self, node: &Node, found: &mut BTreeSet<String>) {
-        found.extend(self.0.borrow().get(&node.place).into_iter().flatten().cloned());
+        found.extend(self.texts.borrow().get(&node.place).into_iter().flatten().cloned());
         match &node.value {
             Value::Null | Value::Scalar(_) => {}
             Value::List(items) => items.iter().for_each(|item| self.collect(item, found)),

@@ -18,8 +18,8 @@ use crate::limits::{INTERPOLATED_BYTES_MAX, INTERPOLATION_DEPTH_MAX};
 pub(crate) struct Expanded {
     pub text: String,
     pub warnings: BTreeSet<ExpandWarning>,
-    /// Whether the text has the value of a variable in it, and not only defaults.
-    pub has_values: bool,
+    /// The variables whose values are in the text.
+    pub substituted: BTreeSet<String>,
 }
 
 /// A reference that is probably not what it seems.
@@ -58,13 +58,13 @@ pub(crate) fn expand(text: &str, scopes: &[&BTreeMap<String, String>]) -> Result
     let mut expander = Expander {
         scopes,
         warnings: BTreeSet::new(),
-        has_values: false,
+        substituted: BTreeSet::new(),
     };
     let text = expander.text(text, 0)?;
     Ok(Expanded {
         text,
         warnings: expander.warnings,
-        has_values: expander.has_values,
+        substituted: expander.substituted,
     })
 }
 
@@ -111,11 +111,16 @@ impl Rewriter<'_> {
                 };
                 let marked = self.marked_bind_source(&scalar.text);
                 let written = marked.as_deref().unwrap_or(&scalar.text);
-                if let Some(Expanded { text, has_values, .. }) =
+                if let Some(Expanded { text, substituted, .. }) =
                     expand_reported(written, self.environment, &site, self.sink)
                 {
-                    if has_values {
+                    if !substituted.is_empty() {
                         self.confidential.add_interpolated(place, written, &text);
+                    }
+                    for name in &substituted {
+                        if let Some(value) = self.environment.get(name).filter(|value| **value != text) {
+                            self.confidential.add_part(place, name, value);
+                        }
                     }
                     self.bytes += text.len();
                     if self.bytes > INTERPOLATED_BYTES_MAX {
@@ -199,7 +204,7 @@ fn expand_reported(text: &str, environment: &BTreeMap<String, String>, site: &Si
 struct Expander<'e> {
     scopes: &'e [&'e BTreeMap<String, String>],
     warnings: BTreeSet<ExpandWarning>,
-    has_values: bool,
+    substituted: BTreeSet<String>,
 }
 
 /// The operator after the name in `${name…}`.
@@ -306,7 +311,9 @@ impl Expander<'_> {
 
     fn value(&mut self, name: &str) -> String {
         if let Some(value) = lookup(self.scopes, name) {
-            self.has_values |= !value.is_empty();
+            if !value.is_empty() {
+                self.substituted.insert(name.to_string());
+            }
             return value.clone();
         }
         self.warnings.insert(ExpandWarning::Unset(name.to_string()));
@@ -453,7 +460,7 @@ mod tests {
         assert_eq!(
             expanded,
             Ok(Expanded {
-                has_values: false,
+                substituted: BTreeSet::new(),
                 text: "--d-".to_string(),
                 warnings: ["U", "W"].map(|name| ExpandWarning::Unset(name.to_string())).into()
             })

@@ -88,6 +88,15 @@ fn values_are_hidden_wherever_a_service_has_them() {
 }
 
 #[test]
+fn a_variable_inside_an_argument_is_marked() {
+    let application = application();
+    let marked = &application.services["web"].confidential;
+    assert!(marked.iter().any(|text| text == "PHRASE=first second"));
+    assert!(marked.iter().any(|text| text.starts_with("API_TOKEN=")));
+    assert!(!marked.iter().any(|text| text.starts_with("TAG=")));
+}
+
+#[test]
 fn configs_with_values_are_labeled() {
     let mut configs = application().configs;
     configs.retain(|_, config| config.labels.contains_key(LABEL_CONFIDENTIAL));

@@ -5,12 +5,13 @@
 use std::collections::BTreeSet;
 
 use gantry_kube_translate::workloads::pods::replica_named;
+use gantry_model::limits::NODE_ID_PREFIX_MIN;
 use gantry_model::object::{Node, Replica, Service};
 use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_proto::api::BindRoleRequest;
 use gantry_state::State;
 
-/// Minimum length of an ID prefix.
+/// Minimum length of a replica's ID prefix.
 const ID_PREFIX_MIN: usize = 3;
 
 /// Returns the namespace and name that a reference denotes. `NAMESPACE/NAME` takes precedence over `namespace`.
@@ -84,7 +85,7 @@ pub fn node<'a>(state: &'a State, name: &str) -> Result<&'a Node, ApiError> {
     let object = format!("node {name}");
     let mut matches = state
         .nodes()
-        .filter(|node| name.len() >= ID_PREFIX_MIN && node.id.to_string().starts_with(name));
+        .filter(|node| name.len() >= NODE_ID_PREFIX_MIN && node.id.to_string().starts_with(name));
     match (matches.next(), matches.next()) {
         (Some(node), None) => Ok(node),
         (Some(_), Some(_)) => Err(ApiError::invalid(object, "matches the IDs of multiple nodes")),

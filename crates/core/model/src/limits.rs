@@ -27,6 +27,8 @@ pub const ARGUMENT_BYTES_MAX: usize = (128 << 10) - 1;
 pub const PATH_BYTES_MAX: usize = 4095;
 /// Length of an identifier that is not a [`crate::Name`], in bytes: label keys, resource kinds, media types, platforms.
 pub const IDENTIFIER_BYTES_MAX: usize = 255;
+/// Characters of an ID that select a node. A shorter text, such as `db1`, is always a name.
+pub const NODE_ID_PREFIX_MIN: usize = 6;
 
 /// Maximum number of volume backups and checks that run on a node at a time. Each takes up to about 100 MiB.
 pub const NODE_BACKUPS_MAX: usize = 4;

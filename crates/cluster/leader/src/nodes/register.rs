@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 
 use gantry_model::event::EventKind;
-use gantry_model::limits::NODE_REPLICAS_MAX;
+use gantry_model::limits::{NODE_ID_PREFIX_MIN, NODE_REPLICAS_MAX};
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{
     Availability, ClusterConfig, ClusterRecord, IngressNodes, LABEL_INGRESS, Node, NodeCondition, NodeStatus, Replica,
@@ -115,7 +115,7 @@ impl<'a> Registration<'a> {
         }
     }
 
-    /// Names are unique ignoring case, because constraints compare them that way. Nor is a name the ID of another node, because
+    /// Names are unique ignoring case, because constraints compare them that way. Nor is a name an ID prefix of another node, because
     /// clients select a node by either.
     fn check_name(&self, name: &str) -> Result<(), ApiError> {
         // Hints have the name in commands that an admin pastes into a shell.
@@ -130,8 +130,10 @@ impl<'a> Registration<'a> {
         }
         let stored = self.state.nodes().map(|node| (node.name.as_str(), node.id));
         let mut taken = stored.chain(self.names.iter().map(|(name, id)| (*name, *id)));
-        let as_id = name.parse().ok();
-        let Some((_, other)) = taken.find(|(taken, id)| taken.eq_ignore_ascii_case(name) || Some(*id) == as_id) else {
+        let may_be_id = name.len() >= NODE_ID_PREFIX_MIN;
+        let Some((_, other)) = taken
+            .find(|(taken, id)| taken.eq_ignore_ascii_case(name) || (may_be_id && id.to_string().starts_with(name)))
+        else {
             return Ok(());
         };
         let reason = format!("the name is already used by node {other}");
@@ -487,7 +489,9 @@ mod tests {
     fn a_name_is_neither_the_id_of_another_node_nor_shell_syntax() {
         let mut state = state();
         registered(&mut state, &node_info(1, "a"));
-        for name in [NodeId(1).to_string().as_str(), "a;b", "$a", "--force"] {
+        let id = NodeId(1).to_string();
+        assert!(register(&state, Timestamp(2), &node_info(2, &id[..3])).is_ok());
+        for name in [id.as_str(), &id[..NODE_ID_PREFIX_MIN], "a;b", "$a", "--force"] {
             assert!(register(&state, Timestamp(2), &node_info(2, name)).is_err(), "{name}");
         }
         registered(&mut state, &node_info(2, "Web_1.eu-west"));

@@ -30,6 +30,18 @@ pub const INTERPOLATION_DEPTH_MAX: usize = 16;
 /// Maximum total size of the interpolated values of all manifests, in bytes.
 pub const INTERPOLATED_BYTES_MAX: usize = 4 * DOCUMENT_BYTES_MAX;
 
+/// Replaces [`INTERPOLATED_BYTES_MAX`] for a manifest that a server loads.
+pub const TEXT_INTERPOLATED_BYTES_MAX: usize = 4 << 20;
+
+/// Returns the limit for all interpolated values, which also applies to all variables that are copied by name.
+pub(crate) const fn variable_bytes_max(is_text: bool) -> usize {
+    if is_text {
+        TEXT_INTERPOLATED_BYTES_MAX
+    } else {
+        INTERPOLATED_BYTES_MAX
+    }
+}
+
 /// Maximum length of an `extends` chain.
 pub const EXTENDS_DEPTH_MAX: usize = 16;
 

@@ -119,6 +119,7 @@ fn read(
         environment: &environment,
         included_variables: &referenced.included_variables,
         confidential: &referenced.confidential,
+        copied_bytes: Default::default(),
         files,
         project_paths,
         namespace,

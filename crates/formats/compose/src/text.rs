@@ -210,4 +210,24 @@ mod tests {
             assert_eq!(diagnostic.span.map(|span| span.line), line, "{object}: {reason}");
         }
     }
+
+    #[test]
+    fn copies_of_a_variable_are_limited() {
+        for (item, expected) in [("V", "copies of variables exceed"), ("A=$V", "after interpolation")] {
+            let mut text = "name: shop\nservices:\n".to_string();
+            for index in 0..65 {
+                text.push_str(&format!("  s{index}: {{image: a, environment: ['{item}']}}\n"));
+            }
+            let options = Options {
+                environment: [("V".to_string(), "x".repeat(64 << 10))].into(),
+                ..Options::default()
+            };
+            let name = "manifest".to_string();
+            let (loaded, _) = load_text(Source { name, text }, options);
+            assert!(
+                loaded.diagnostics.iter().any(|found| found.message.contains(expected)),
+                "{item}"
+            );
+        }
+    }
 }

@@ -112,7 +112,7 @@ fn caches(at: &Cursor<'_>, base: &Path) -> Vec<String> {
 
 /// Reads build arguments. An argument without a value takes it from the environment.
 fn arguments(at: &Cursor<'_>, context: &Context<'_>) -> BTreeMap<String, Option<String>> {
-    let known = |name: &str| context.environment.get(name).cloned();
+    let known = |name: &str| context.charge(at, context.environment.get(name)?).map(str::to_string);
     let pairs = pairs(at).into_iter();
     pairs
         .map(|(name, value)| {

@@ -16,7 +16,8 @@ pub(super) fn mark_services(root: &Node, services: &mut BTreeMap<Name, ServiceSp
     }
     let Some(entries) = root.get("services") else { return };
     for (name, spec) in services {
-        let mut candidates = of_volumes.clone();
+        spec.mark_confidential(&of_volumes);
+        let mut candidates = BTreeSet::new();
         let containers = spec.template.all().map(|container| container.name.as_str());
         let names: BTreeSet<&str> = containers.chain([name.as_str()]).collect();
         let own: Vec<&Node> = names.into_iter().filter_map(|name| entries.get(name)).collect();

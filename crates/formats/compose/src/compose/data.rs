@@ -141,7 +141,7 @@ fn variable(at: &Cursor<'_>, owner: &str, context: &Context<'_>) -> Option<Vec<u
     if value.is_none() {
         at.deferring().error(format!("variable '{name}' is not set"));
     }
-    value.map(|value| value.clone().into_bytes())
+    context.charge(at, value?).map(|value| value.as_bytes().to_vec())
 }
 
 /// Reads the configs or secrets mounted in a service.

@@ -21,10 +21,11 @@ pub(crate) fn environment(service: &Cursor<'_>, context: &Context<'_>) -> BTreeM
                 at.deferring().error(format!("invalid variable name '{name}'"));
             }
             let inherited = context.environment.get(&name).filter(|_| value.is_none());
+            let inherited = inherited.and_then(|text| context.charge(&at, text));
             if let Some(text) = inherited {
                 context.confidential.add(at.node.place, text);
             }
-            own.insert(name, value.or_else(|| inherited.cloned()));
+            own.insert(name, value.or_else(|| inherited.map(str::to_string)));
         }
     }
     let mut from_files = Variables::new();

@@ -48,7 +48,7 @@ mod validation;
 mod volume_policy;
 mod workload;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::Name;
@@ -84,6 +84,8 @@ pub(crate) struct Context<'c> {
     pub environment: &'c BTreeMap<String, String>,
     pub included_variables: &'c sources::IncludedVariables,
     pub confidential: &'c Confidential,
+    /// The total size of the values that passed [`Self::charge`].
+    pub copied_bytes: Cell<usize>,
     pub files: &'c dyn Files,
     /// Collects the bind sources that are relative to the project.
     pub project_paths: &'c RefCell<BTreeMap<String, Site>>,
@@ -102,6 +104,21 @@ pub(crate) struct Context<'c> {
 }
 
 impl Context<'_> {
+    /// Accounts for a copy of a variable that `at` refers to by name. Reports an error if the copies are too large together.
+    fn charge<'v>(&self, at: &Cursor<'_>, value: &'v str) -> Option<&'v str> {
+        let bytes_max = crate::limits::variable_bytes_max(self.options.is_text);
+        self.copied_bytes
+            .set(self.copied_bytes.get().saturating_add(value.len()));
+        if self.copied_bytes.get() > bytes_max {
+            at.error_with(
+                format!("the copies of variables exceed {bytes_max} bytes"),
+                "share a large value as one config or secret",
+            );
+            return None;
+        }
+        Some(value)
+    }
+
     /// Returns the cluster-wide name of the resource that the manifest calls `key`.
     fn cluster_name(&self, key: &Name, shared: Option<&Name>) -> String {
         shared.map_or_else(|| format!("{}_{key}", self.namespace), Name::to_string)

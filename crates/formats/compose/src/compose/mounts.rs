@@ -289,7 +289,7 @@ pub(super) fn node_path(at: &Cursor<'_>, source: &str, context: &Context<'_>) ->
                 at.error_with("cannot expand '~': HOME is not set", "use an absolute path");
                 return None;
             };
-            format!("{home}{rest}")
+            format!("{}{rest}", context.charge(at, home)?)
         }
         Some(_) | None => source.to_string(),
     };

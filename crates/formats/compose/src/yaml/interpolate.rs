@@ -11,7 +11,7 @@ use super::cursor::Cursor;
 use super::tree::{Entry, Node, Scalar, Value};
 use crate::bind_source::mark_working_directory;
 use crate::diagnostic::{Sink, Site};
-use crate::limits::{INTERPOLATED_BYTES_MAX, INTERPOLATION_DEPTH_MAX};
+use crate::limits::{INTERPOLATED_BYTES_MAX, INTERPOLATION_DEPTH_MAX, variable_bytes_max};
 
 /// An interpolated string, and the warnings about it.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -55,17 +55,32 @@ pub(crate) fn lookup<'s>(scopes: &[&'s BTreeMap<String, String>], name: &str) ->
 
 /// Interpolates one string.
 pub(crate) fn expand(text: &str, scopes: &[&BTreeMap<String, String>]) -> Result<Expanded, ExpandError> {
+    expand_counting(text, scopes).0
+}
+
+/// Like [`expand`], and also returns the bytes that were copied from variables.
+fn expand_counting(text: &str, scopes: &[&BTreeMap<String, String>]) -> (Result<Expanded, ExpandError>, usize) {
     let mut expander = Expander {
         scopes,
         warnings: BTreeSet::new(),
         substituted: BTreeSet::new(),
+        copied: 0,
     };
-    let text = expander.text(text, 0)?;
-    Ok(Expanded {
-        text,
-        warnings: expander.warnings,
-        substituted: expander.substituted,
-    })
+    let result = expander.text(text, 0);
+    let Expander {
+        warnings,
+        substituted,
+        copied,
+        ..
+    } = expander;
+    (
+        result.map(|text| Expanded {
+            text,
+            warnings,
+            substituted,
+        }),
+        copied,
+    )
 }
 
 /// Interpolates all values of a tree. `bytes` is the total size of the values interpolated so far.
@@ -102,7 +117,8 @@ impl Rewriter<'_> {
         match &mut node.value {
             Value::Null => {}
             Value::Scalar(scalar) => {
-                if !scalar.text.contains('$') || self.bytes > INTERPOLATED_BYTES_MAX {
+                let bytes_max = variable_bytes_max(self.sink.is_text);
+                if !scalar.text.contains('$') || self.bytes > bytes_max {
                     return;
                 }
                 let site = Site {
@@ -112,8 +128,14 @@ impl Rewriter<'_> {
                 let marked = self.marked_bind_source(&scalar.text);
                 let written = marked.as_deref().unwrap_or(&scalar.text);
                 if let Some(Expanded { text, substituted, .. }) =
-                    expand_reported(written, self.environment, &site, self.sink)
+                    expand_reported(written, self.environment, &site, self.sink, &mut self.bytes)
                 {
+                    self.bytes += text.len();
+                    if self.bytes > bytes_max {
+                        let message = format!("the values exceed {bytes_max} bytes after interpolation");
+                        self.sink.error(&site, message, None);
+                        return;
+                    }
                     if !substituted.is_empty() {
                         self.confidential.add_interpolated(place, written, &text);
                     }
@@ -121,10 +143,6 @@ impl Rewriter<'_> {
                         if let Some(value) = self.environment.get(name).filter(|value| **value != text) {
                             self.confidential.add_part(place, name, value);
                         }
-                    }
-                    self.bytes += text.len();
-                    if self.bytes > INTERPOLATED_BYTES_MAX {
-                        self.sink.error(&site, ExpandError::Size.to_string(), None);
                     }
                     *scalar = Scalar { text, plain: false };
                 }
@@ -174,8 +192,16 @@ pub(crate) fn expand_at(at: &Cursor<'_>, text: &str, environment: &BTreeMap<Stri
     }
 }
 
-fn expand_reported(text: &str, environment: &BTreeMap<String, String>, site: &Site, sink: &Sink) -> Option<Expanded> {
-    match expand(text, &[environment]) {
+/// Adds the size of a failed expansion to `bytes`, so that failures cannot repeat the work without limit.
+fn expand_reported(
+    text: &str,
+    environment: &BTreeMap<String, String>,
+    site: &Site,
+    sink: &Sink,
+    bytes: &mut usize,
+) -> Option<Expanded> {
+    let (result, copied) = expand_counting(text, &[environment]);
+    match result {
         Ok(expanded) => {
             for warning in &expanded.warnings {
                 let help = match warning {
@@ -194,6 +220,7 @@ fn expand_reported(text: &str, environment: &BTreeMap<String, String>, site: &Si
             Some(expanded)
         }
         Err(error) => {
+            *bytes += copied;
             let help = matches!(error, ExpandError::Format(_)).then(|| "use $$ for a literal $".to_string());
             sink.error(site, error.to_string(), help);
             None
@@ -205,6 +232,8 @@ struct Expander<'e> {
     scopes: &'e [&'e BTreeMap<String, String>],
     warnings: BTreeSet<ExpandWarning>,
     substituted: BTreeSet<String>,
+    /// The bytes copied from variables, at all depths.
+    copied: usize,
 }
 
 /// The operator after the name in `${name…}`.
@@ -248,7 +277,7 @@ impl Expander<'_> {
                     0
                 }
             };
-            if out.len() > INTERPOLATED_BYTES_MAX {
+            if out.len().max(self.copied) > INTERPOLATED_BYTES_MAX {
                 return Err(ExpandError::Size);
             }
             rest = &reference[consumed..];
@@ -314,6 +343,7 @@ impl Expander<'_> {
             if !value.is_empty() {
                 self.substituted.insert(name.to_string());
             }
+            self.copied += value.len();
             return value.clone();
         }
         self.warnings.insert(ExpandWarning::Unset(name.to_string()));

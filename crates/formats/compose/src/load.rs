@@ -155,7 +155,8 @@ fn merge_all(sources: &[Source], options: &Options, referenced: &mut Sources<'_>
         depth: 0,
     };
     let mut root = compose::merge_documents(documents, scope, referenced)?;
-    if let Some(home) = environment.get("HOME") {
+    // Without files these paths are errors anyway, and the client of a server chooses the size of each copy.
+    if let Some(home) = environment.get("HOME").filter(|_| !options.is_text) {
         compose::expand_home(&mut root, home);
     }
     Some((namespace, environment, root))

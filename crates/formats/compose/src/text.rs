@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn copies_of_a_variable_are_limited() {
-        for (item, expected) in [("V", "copies of variables exceed"), ("A=$V", "after interpolation")] {
+        for (item, expected) in [("V", "copies of variables"), ("A=$V", "after interpolation")] {
             let mut text = "name: shop\nservices:\n".to_string();
             for index in 0..65 {
                 text.push_str(&format!("  s{index}: {{image: a, environment: ['{item}']}}\n"));
@@ -229,5 +229,21 @@ mod tests {
                 "{item}"
             );
         }
+    }
+
+    #[test]
+    fn copies_of_volume_options_are_limited() {
+        let options = "x".repeat(4000);
+        let mounts = Vec::from_iter((0..1100).map(|index| format!("'v:/m{index}'"))).join(",");
+        let volumes = format!("volumes: {{v: {{driver_opts: {{type: ext4, device: /dev/sdb, o: {options}}}}}}}");
+        let (loaded, _) = load(&format!(
+            "name: shop\n{volumes}\nservices: {{a: {{image: a, volumes: [{mounts}]}}}}"
+        ));
+        assert!(
+            loaded
+                .diagnostics
+                .iter()
+                .any(|found| found.message.contains("volume options exceed"))
+        );
     }
 }

@@ -104,14 +104,14 @@ pub(crate) struct Context<'c> {
 }
 
 impl Context<'_> {
-    /// Accounts for a copy of a variable that `at` refers to by name. Reports an error if the copies are too large together.
+    /// Accounts for a copy of a value that `at` refers to by name. Reports an error if the copies are too large together.
     fn charge<'v>(&self, at: &Cursor<'_>, value: &'v str) -> Option<&'v str> {
         let bytes_max = crate::limits::variable_bytes_max(self.options.is_text);
         self.copied_bytes
             .set(self.copied_bytes.get().saturating_add(value.len()));
         if self.copied_bytes.get() > bytes_max {
             at.error_with(
-                format!("the copies of variables exceed {bytes_max} bytes"),
+                format!("the copies of variables and volume options exceed {bytes_max} bytes"),
                 "share a large value as one config or secret",
             );
             return None;

@@ -314,6 +314,11 @@ fn named(at: &Cursor<'_>, source: &str, context: &Context<'_>) -> Option<MountKi
             return None;
         }
     };
+    if let Some(device) = context.volumes.get(&name).and_then(|spec| spec.device.as_ref()) {
+        for text in [&device.kind, &device.device, &device.options] {
+            context.charge(at, text)?;
+        }
+    }
     let is_known = context.volumes.contains_key(&name);
     Context::check_declared(at, "volume", &name, is_known, context.volumes.keys())
         .then(|| volume(Some(name), Some(context)))

@@ -67,7 +67,7 @@ impl Project {
         project
     }
 
-    /// Gives a file new content. Its size and its mtime in the layer stay the same, so only the content tells the versions apart.
+    /// Gives a file new content. Its size and its mtime in the layer stay the same, so only the content distinguishes the versions.
     fn rewrite_file(&self, number: u64) {
         let mut random = File::open("/dev/urandom").expect("open urandom").take(FILE_BYTES);
         let mut file = File::create(self.dir.path().join(format!("root/opt/{number:03}"))).expect("create file");
@@ -99,9 +99,8 @@ impl Project {
         } else {
             "amd64"
         };
-        let history = vec![json!({ "created_by": "tar" }); layers.len()];
         let config = json!({ "architecture": architecture, "os": "linux", "config": { "Env": ["PATH=/bin"] },
-            "rootfs": { "type": "layers", "diff_ids": diff_ids }, "history": history });
+            "rootfs": { "type": "layers", "diff_ids": diff_ids } });
         let manifest = json!({ "schemaVersion": 2, "mediaType": "application/vnd.oci.image.manifest.v1+json",
             "config": self.add_document(&config, "config.v1+json"), "layers": layers });
         let mut listed = self.add_document(&manifest, "manifest.v1+json");

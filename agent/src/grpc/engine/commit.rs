@@ -115,6 +115,7 @@ impl Commit {
     }
 
     fn configure(&self, config: &mut ConfigDocument, empty_layer: bool) -> Result<(), ApiError> {
+        config.normalize_history();
         let created = jiff::Timestamp::from_millisecond(i64::try_from(self.now.0).unwrap_or(0)).unwrap_or_default();
         config.created = Some(created.to_string());
         if !self.request.author.is_empty() {

@@ -171,7 +171,25 @@ impl Default for ConfigDocument {
     }
 }
 
+/// Length of an RFC 3339 time with nanoseconds and an offset.
+const TIME_BYTES_MAX: usize = 35;
+
 impl ConfigDocument {
+    /// Makes the history list each layer once, so that steps can be appended. OCI makes the history optional. As in BuildKit,
+    /// unlisted layers get blank entries, and surplus entries are marked as empty.
+    pub fn normalize_history(&mut self) {
+        let mut unlisted = self.rootfs.diff_ids.len();
+        for entry in self.history.iter_mut().filter(|entry| !entry.empty_layer) {
+            entry.empty_layer = unlisted == 0;
+            unlisted = unlisted.saturating_sub(1);
+        }
+        let blank = HistoryEntry {
+            created: self.created.clone().filter(|time| time.len() <= TIME_BYTES_MAX),
+            ..HistoryEntry::default()
+        };
+        self.history.extend(std::iter::repeat_n(blank, unlisted));
+    }
+
     /// Serializes the document deterministically.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {

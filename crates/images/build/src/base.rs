@@ -78,10 +78,12 @@ impl BuildJob<'_> {
         self.lease.retain(GcNode::Manifest(digest))?;
         let info = config.store.info(digest)?;
         let bytes = read(&config.store, info.config_digest)?;
+        let mut document = parse_config(&reference.familiar(), &bytes)?;
+        document.normalize_history();
         Ok(BaseImage {
             digest,
             top: TopLayer(config.store.top_layer(digest)?),
-            document: parse_config(&reference.familiar(), &bytes)?,
+            document,
         })
     }
 

@@ -6,8 +6,9 @@ mod pattern;
 
 use std::collections::BTreeSet;
 
+use crate::budget::{Budget, BudgetError};
 use crate::limits::{NESTING_MAX, VALUE_BYTES_MAX};
-use pattern::Pattern;
+use pattern::{Pattern, WORK_MAX};
 
 /// A variable expansion error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -47,6 +48,9 @@ pub enum ExpandError {
     /// Matching would take too long.
     #[error("pattern and value are too long to match")]
     MatchTooExpensive,
+    /// The build has used up its budget.
+    #[error(transparent)]
+    Budget(#[from] BudgetError),
 }
 
 /// Lexer options.
@@ -87,12 +91,17 @@ impl Lexer {
 /// A source of variable values.
 pub(crate) trait Variables {
     fn value(&self, name: &str) -> Option<&str>;
+    fn count(&self) -> usize;
 }
 
 /// An empty variable set.
 pub(crate) struct NoVariables;
 
 impl Variables for NoVariables {
+    fn count(&self) -> usize {
+        0
+    }
+
     fn value(&self, _name: &str) -> Option<&str> {
         None
     }
@@ -111,12 +120,19 @@ pub(crate) struct Expansion {
 }
 
 /// Expands variables, quotes and escapes in `text`.
-pub(crate) fn expand(lexer: Lexer, text: &str, variables: &dyn Variables) -> Result<Expansion, ExpandError> {
+pub(crate) fn expand(
+    lexer: Lexer,
+    text: &str,
+    variables: &dyn Variables,
+    budget: &Budget,
+) -> Result<Expansion, ExpandError> {
+    budget.charge_bytes(text.len())?;
     let mut state = Expander {
         lexer,
         characters: text.chars().collect(),
         position: 0,
         variables,
+        budget,
         depth: 0,
         matched: BTreeSet::new(),
         unmatched: BTreeSet::new(),
@@ -160,6 +176,7 @@ struct Expander<'v> {
     characters: Vec<char>,
     position: usize,
     variables: &'v dyn Variables,
+    budget: &'v Budget,
     depth: usize,
     matched: BTreeSet<String>,
     unmatched: BTreeSet<String>,
@@ -191,7 +208,10 @@ impl Expander<'_> {
             match character {
                 '$' => {
                     let value = self.dollar()?;
-                    value.chars().for_each(|character| words.push(character));
+                    // Only the outermost words are used, and they take many times the memory of their text.
+                    if self.depth == 0 {
+                        value.chars().for_each(|character| words.push(character));
+                    }
                     text.push_str(&value);
                 }
                 '\'' | '"' if !self.lexer.ignore_quotes => {
@@ -320,13 +340,15 @@ impl Expander<'_> {
             }
             let value = self.braced();
             self.depth -= 1;
-            return value;
+            let value = value?;
+            self.budget.charge_bytes(value.len())?;
+            return Ok(value);
         }
         let name = self.name();
         if name.is_empty() {
             return Ok("$".to_string());
         }
-        Ok(match self.value(&name) {
+        Ok(match self.value(&name)? {
             Some(value) => value,
             None if self.lexer.keep_unset => format!("${name}"),
             None => String::new(),
@@ -345,7 +367,7 @@ impl Expander<'_> {
             return Err(ExpandError::MissingBrace(name));
         };
         match modifier {
-            '}' => Ok(match self.value(&name) {
+            '}' => Ok(match self.value(&name)? {
                 Some(value) => value,
                 None if self.lexer.keep_unset => format!("${{{name}}}"),
                 None => String::new(),
@@ -375,7 +397,7 @@ impl Expander<'_> {
 
     fn conditional(&mut self, name: &str, modifier: char, empty_is_unset: bool) -> Result<String, ExpandError> {
         let word = self.word(name, false)?;
-        let value = self.value(name);
+        let value = self.value(name)?;
         if value.is_none() && self.lexer.keep_unset {
             let colon = if empty_is_unset { ":" } else { "" };
             return Ok(format!("${{{name}{colon}{modifier}{word}}}"));
@@ -401,7 +423,7 @@ impl Expander<'_> {
     /// `#` and `%` strip the shortest match; `##` and `%%` strip the longest.
     fn trimmed(&mut self, name: &str, modifier: char) -> Result<String, ExpandError> {
         let word = self.word(name, true)?;
-        let Some(value) = self.value(name) else {
+        let Some(value) = self.value(name)? else {
             return Ok(self.unset_substitution(format!("${{{name}{modifier}{word}}}")));
         };
         let (word, longest) = match word.strip_prefix(modifier) {
@@ -409,11 +431,14 @@ impl Expander<'_> {
             None => (word.as_str(), false),
         };
         let pattern = Pattern::parse(word)?;
-        if modifier == '#' {
-            pattern.without_prefix(&value, longest)
+        let mut work = WORK_MAX;
+        let result = if modifier == '#' {
+            pattern.without_prefix(&value, longest, &mut work)
         } else {
-            pattern.without_suffix(&value, longest)
-        }
+            pattern.without_suffix(&value, longest, &mut work)
+        };
+        self.budget.charge_comparisons(WORK_MAX - work)?;
+        result
     }
 
     fn replaced(&mut self, name: &str) -> Result<String, ExpandError> {
@@ -427,10 +452,13 @@ impl Expander<'_> {
             Err(error) => return Err(error),
         };
         let replacement = self.word(name, true)?;
-        let Some(value) = self.value(name) else {
+        let Some(value) = self.value(name)? else {
             return Ok(self.unset_substitution(format!("${{{name}/{pattern}/{replacement}}}")));
         };
-        Pattern::parse(&pattern)?.replaced(&value, &replacement, all)
+        let mut work = WORK_MAX;
+        let result = Pattern::parse(&pattern)?.replaced(&value, &replacement, all, &mut work);
+        self.budget.charge_comparisons(WORK_MAX - work)?;
+        result
     }
 
     /// Returns the result of a substitution whose variable is unset.
@@ -457,8 +485,10 @@ impl Expander<'_> {
         self.characters[start..self.position].iter().collect()
     }
 
-    fn value(&mut self, name: &str) -> Option<String> {
+    fn value(&mut self, name: &str) -> Result<Option<String>, ExpandError> {
+        self.budget.charge_search(self.variables.count())?;
         let value = self.variables.value(name).map(ToString::to_string);
+        self.budget.charge_bytes(value.as_ref().map_or(0, String::len))?;
         let seen = if value.is_some() {
             &mut self.matched
         } else {
@@ -467,6 +497,6 @@ impl Expander<'_> {
         if !seen.contains(name) {
             seen.insert(name.to_string());
         }
-        value
+        Ok(value)
     }
 }

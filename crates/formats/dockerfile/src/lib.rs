@@ -13,6 +13,7 @@
 //! Out of scope: file access and execution (`build`), colored diagnostics (`cli`).
 
 pub mod ast;
+mod budget;
 mod chmod;
 mod config;
 mod diagnostic;
@@ -31,6 +32,7 @@ mod paths;
 pub mod plan;
 mod redact;
 
+pub use budget::{Budget, BudgetError};
 pub use config::Config;
 pub use diagnostic::{Diagnostic, Rule, Severity, Span};
 pub use expand::ExpandError;

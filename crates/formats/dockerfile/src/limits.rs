@@ -18,4 +18,13 @@ pub const DIAGNOSTICS_MAX: usize = 200;
 /// Longest ignore file in bytes.
 pub const IGNORE_BYTES_MAX: usize = 1 << 20;
 
+/// Maximum bytes that one build expands and copies, over all stages and platforms.
+pub const BUILD_BYTES_MAX: usize = 128 << 20;
+
+/// Maximum character comparisons of one build in patterns and variable names: a few seconds.
+pub const BUILD_COMPARISONS_MAX: usize = 1 << 31;
+
+/// Maximum mounts of one `RUN`; each can hold a thread and descriptors.
+pub const MOUNTS_MAX: usize = 256;
+
 const _: () = assert!(VALUE_BYTES_MAX <= TEXT_BYTES_MAX);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_image_spec::Platform;
 use gantry_model::spec::BuildSpec;
 
+use crate::budget::Budget;
 use crate::ignore::IgnoreRules;
 
 /// Options of `plan`.
@@ -26,6 +27,8 @@ pub struct PlanOptions {
     pub ignore: Option<IgnoreRules>,
     /// Check every stage, even those that the target does not need (`--check` without a target).
     pub all_stages: bool,
+    /// The budget, which the plans for all platforms of a build share.
+    pub budget: Budget,
 }
 
 impl PlanOptions {
@@ -41,6 +44,7 @@ impl PlanOptions {
             target_platform: None,
             ignore: None,
             all_stages: false,
+            budget: Budget::default(),
         }
     }
 

@@ -80,6 +80,7 @@ impl BuildJob<'_> {
         let bytes = read(&config.store, info.config_digest)?;
         let mut document = parse_config(&reference.familiar(), &bytes)?;
         document.normalize_history();
+        self.graph.budget().charge_copy(&document)?;
         Ok(BaseImage {
             digest,
             top: TopLayer(config.store.top_layer(digest)?),

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use gantry_dockerfile::{
-    Base, Config, Diagnostic, Graph, History, Inherited, Input, Mount, Operation, PlanOptions, Platform, ResolvedStage,
-    Source, Stage, StageId, parse, plan,
+    Base, Budget, Config, Diagnostic, Graph, History, Inherited, Input, Mount, Operation, PlanOptions, Platform,
+    ResolvedStage, Source, Stage, StageId, parse, plan,
 };
 use gantry_image_store::{HistoryEntry, UpperLayer, rfc3339};
 use gantry_model::build::{BuildEvent, BuildOutputKind, BuildRequest, BuildResult, MAIN_CONTEXT};
@@ -24,6 +24,9 @@ use crate::work::{BuildJob, SharedState, StepIds, TopLayer};
 
 /// Duration of the lease that protects a build's content from garbage collection; longer than any build.
 const LEASE: DurationMs = DurationMs::secs(24 * 3600);
+
+/// Maximum target platforms; each keeps its own plan and context trees.
+const PLATFORMS_MAX: usize = 16;
 
 /// A build error and its Dockerfile line.
 struct BuildFailure {
@@ -82,9 +85,10 @@ impl Builder {
     ) -> std::result::Result<BuildResult, BuildFailure> {
         check(request)?;
         let exports = CacheExports::of(request)?;
+        let budget = Budget::default();
         let graphs = platforms(request)?
             .into_iter()
-            .map(|platform| plan_graph(request, platform))
+            .map(|platform| plan_graph(request, platform, &budget))
             .collect::<std::result::Result<Vec<_>, _>>()?;
         // The warnings are the same for all platforms.
         warn(&*client, graphs.first().map_or(&[], |graph| &graph.warnings));
@@ -136,6 +140,12 @@ fn check(request: &BuildRequest) -> Result<()> {
             "remove --allow and --network, or give the image a name outside that namespace",
         ));
     }
+    if spec.platforms.len() > PLATFORMS_MAX {
+        return Err(BuildError::rejected(
+            format!("a build can have at most {PLATFORMS_MAX} platforms"),
+            "pass fewer with --platform",
+        ));
+    }
     let is_single = matches!(request.output, BuildOutputKind::Tar | BuildOutputKind::Docker);
     if request.spec.platforms.len() > 1 && is_single {
         return Err(BuildError::rejected(
@@ -162,11 +172,16 @@ fn platforms(request: &BuildRequest) -> Result<Vec<Option<Platform>>> {
     Ok(if platforms.is_empty() { vec![None] } else { platforms })
 }
 
-fn plan_graph(request: &BuildRequest, platform: Option<Platform>) -> std::result::Result<Graph, BuildFailure> {
+fn plan_graph(
+    request: &BuildRequest,
+    platform: Option<Platform>,
+    budget: &Budget,
+) -> std::result::Result<Graph, BuildFailure> {
     let mut options = PlanOptions::for_spec(&request.spec);
     options.named_contexts.extend(request.contexts.iter().cloned());
     options.named_contexts.remove(MAIN_CONTEXT);
     options.target_platform = platform;
+    options.budget = budget.clone();
     let dockerfile = parse(&request.dockerfile).map_err(first_error)?;
     plan(&dockerfile, options).map_err(first_error)
 }
@@ -437,6 +452,9 @@ fn start(
     };
     let of_image = |reference: &gantry_model::ImageReference| {
         let image = work.image_for(reference, &stage.platform, None)?;
+        work.graph
+            .budget()
+            .charge_copy(&(&image.document, &image.document.history))?;
         Ok(CompletedStage {
             top: image.top,
             history: image.document.history.clone(),
@@ -450,7 +468,9 @@ fn start(
         Base::Stage(base) => {
             work.wait_for(*base)?;
             let results = results.lock().unwrap_or_else(PoisonError::into_inner);
-            results.get(base).cloned().ok_or(BuildError::Cancelled)
+            let completed = results.get(base).ok_or(BuildError::Cancelled)?;
+            work.graph.budget().charge_copy(completed)?;
+            Ok(completed.clone())
         }
         Base::Context { name, .. } => match work.named_image(name)? {
             Some(reference) => of_image(&reference),

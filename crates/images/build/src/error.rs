@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use gantry_dockerfile::Diagnostic;
+use gantry_dockerfile::{BudgetError, Diagnostic};
 use gantry_image_store::ImageError;
 use gantry_model::{ApiError, Digest, ErrorCode};
 use gantry_runtime::{HandleError, LaunchError};
@@ -113,6 +113,12 @@ pub enum BuildError {
     /// The build was cancelled, such as by a client disconnect.
     #[error("the build was cancelled")]
     Cancelled,
+}
+
+impl From<BudgetError> for BuildError {
+    fn from(error: BudgetError) -> Self {
+        Self::rejected(error.to_string(), "")
+    }
 }
 
 impl BuildError {

@@ -6,7 +6,7 @@ use super::ExpandError;
 use crate::limits::VALUE_BYTES_MAX;
 
 /// Comparison budget per substitution: about 0.1 s.
-const WORK_MAX: usize = 1 << 26;
+pub(super) const WORK_MAX: usize = 1 << 26;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Token {
@@ -42,32 +42,29 @@ impl Pattern {
     }
 
     /// Strips the shortest or longest matching prefix.
-    pub fn without_prefix(&self, value: &str, longest: bool) -> Result<String, ExpandError> {
+    pub fn without_prefix(&self, value: &str, longest: bool, work: &mut usize) -> Result<String, ExpandError> {
         let characters: Vec<char> = value.chars().collect();
-        let mut work = WORK_MAX;
-        let end = find_end(&self.0, &characters, longest, &mut work)?;
+        let end = find_end(&self.0, &characters, longest, work)?;
         Ok(characters[end.unwrap_or(0)..].iter().collect())
     }
 
     /// Strips the shortest or longest matching suffix.
-    pub fn without_suffix(&self, value: &str, longest: bool) -> Result<String, ExpandError> {
+    pub fn without_suffix(&self, value: &str, longest: bool, work: &mut usize) -> Result<String, ExpandError> {
         let characters: Vec<char> = value.chars().rev().collect();
         let tokens: Vec<Token> = self.0.iter().rev().copied().collect();
-        let mut work = WORK_MAX;
-        let end = find_end(&tokens, &characters, longest, &mut work)?;
+        let end = find_end(&tokens, &characters, longest, work)?;
         Ok(characters[end.unwrap_or(0)..].iter().rev().collect())
     }
 
     /// Replaces the first match, or all matches. Matching is greedy.
-    pub fn replaced(&self, value: &str, replacement: &str, all: bool) -> Result<String, ExpandError> {
+    pub fn replaced(&self, value: &str, replacement: &str, all: bool, work: &mut usize) -> Result<String, ExpandError> {
         let characters: Vec<char> = value.chars().collect();
-        let mut work = WORK_MAX;
         let mut result = String::new();
         let mut position = 0;
         // An empty match just after a match does not count.
         let mut last_end = None;
         while position <= characters.len() {
-            match find_end(&self.0, &characters[position..], true, &mut work)? {
+            match find_end(&self.0, &characters[position..], true, work)? {
                 Some(length) if length > 0 || last_end != Some(position) => {
                     result.push_str(replacement);
                     position += length;

@@ -2,6 +2,7 @@
 
 use super::lines::{Lines, LogicalLine, trim_line_ending};
 use crate::ast::Heredoc;
+use crate::budget::Budget;
 use crate::diagnostic::Diagnostic;
 use crate::expand::{Lexer, NoVariables, expand};
 
@@ -26,7 +27,7 @@ pub(crate) fn markers(line: &str) -> Vec<Marker> {
         keep_unset: true,
         ..Lexer::new('\\')
     };
-    let words = expand(lexer, line, &NoVariables)
+    let words = expand(lexer, line, &NoVariables, &Budget::default())
         .map(|expansion| expansion.words)
         .unwrap_or_default();
     words.iter().filter_map(|word| marker(word)).collect()
@@ -49,12 +50,12 @@ pub(crate) fn marker(word: &str) -> Option<Marker> {
         keep_unset: true,
         ..Lexer::new('\\')
     };
-    let plain = expand(lexer, name, &NoVariables).ok()?.words;
+    let plain = expand(lexer, name, &NoVariables, &Budget::default()).ok()?.words;
     let raw_lexer = Lexer {
         raw_quotes: true,
         ..lexer
     };
-    let raw = expand(raw_lexer, name, &NoVariables).ok()?.words;
+    let raw = expand(raw_lexer, name, &NoVariables, &Budget::default()).ok()?.words;
     let ([plain], [raw]) = (plain.as_slice(), raw.as_slice()) else {
         return None;
     };

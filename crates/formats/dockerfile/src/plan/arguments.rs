@@ -55,6 +55,10 @@ impl Values {
 }
 
 impl Variables for Values {
+    fn count(&self) -> usize {
+        self.0.len()
+    }
+
     fn value(&self, name: &str) -> Option<&str> {
         self.get(name)
     }
@@ -86,11 +90,13 @@ impl Globals {
             };
             for argument in arguments {
                 let name = argument.name.text.as_str();
+                options.budget.charge_search(globals.declared.len())?;
                 globals.declared.insert(name.to_string());
                 if let Some(value) = build_args.get(name) {
+                    options.budget.charge_bytes(value.len())?;
                     globals.values.set(name, value);
                 } else if let Some(default) = &argument.default {
-                    let expansion = expand(lexer, &default.text, &globals.values);
+                    let expansion = expand(lexer, &default.text, &globals.values, &options.budget);
                     let expansion = expansion.map_err(|error| Diagnostic::error(default.span, error.to_string()))?;
                     globals.values.set(name, &expansion.text);
                 }

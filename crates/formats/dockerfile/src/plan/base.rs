@@ -25,7 +25,7 @@ pub(crate) fn check_defaults(dockerfile: &Dockerfile, options: &PlanOptions, lin
     let lexer = Lexer::new(dockerfile.directives.escape);
     for stage in &dockerfile.stages {
         let base = &stage.base.base;
-        let Ok(expansion) = expand(lexer, &base.text, &globals.values) else {
+        let Ok(expansion) = expand(lexer, &base.text, &globals.values, &options.budget) else {
             return;
         };
         if base.text.contains('$') && expansion.text.to_lowercase().parse::<ImageReference>().is_err() {
@@ -174,10 +174,11 @@ impl PlanContext {
     /// Expands a word using only global arguments.
     fn expand_global(&self, word: &crate::ast::Word, lints: &mut Lints) -> Result<Expansion, Diagnostic> {
         let lexer = Lexer::new(self.dockerfile.directives.escape);
-        let expansion = expand(lexer, &word.text, &self.globals.values);
+        let expansion = expand(lexer, &word.text, &self.globals.values, &self.options.budget);
         let expansion = expansion.map_err(|error| Diagnostic::error(word.span, error.to_string()))?;
         let names = self.globals.names();
         for unknown in expansion.unmatched.iter().filter(|name| !names.contains(name.as_str())) {
+            self.options.budget.charge_suggestion(unknown, names.len())?;
             let near = nearest(unknown, names.iter().copied());
             let near = near.map(|near| format!(" (did you mean {near}?)")).unwrap_or_default();
             let message = format!("FROM argument '{unknown}' is not declared{near}");

@@ -24,6 +24,7 @@ use gantry_model::ImageReference;
 use gantry_model::spec::{BuildCache, BuildSpec};
 
 use crate::ast::{CheckOptions, Dockerfile};
+use crate::budget::Budget;
 use crate::config::Config;
 use crate::diagnostic::{Diagnostic, Span};
 use crate::lint::Lints;
@@ -169,6 +170,16 @@ pub fn plan(dockerfile: &Dockerfile, options: PlanOptions) -> Result<Graph, Vec<
         own.directives.check = checks;
     }
     let dockerfile = dockerfile.as_ref();
+    let retained = (
+        dockerfile,
+        &options.build_args,
+        &options.labels,
+        &options.named_contexts,
+    );
+    options
+        .budget
+        .charge_copy(&retained)
+        .map_err(|error| vec![Diagnostic::from(error)])?;
     let mut lints = Lints::new(dockerfile.directives.check.clone());
     let globals = Globals::read(dockerfile, &options, &options.build_args).map_err(|error| vec![error])?;
     base::check_defaults(dockerfile, &options, &mut lints);
@@ -184,6 +195,9 @@ pub fn plan(dockerfile: &Dockerfile, options: PlanOptions) -> Result<Graph, Vec<
             Ok(stage) => stages.push(stage),
             Err(found) => {
                 errors.extend(found);
+                if shared.options.budget.check().is_err() {
+                    return Err(errors);
+                }
                 stages.push(shared.placeholder_stage(index));
             }
         }
@@ -250,6 +264,9 @@ fn resolve_all(graph: &Graph, wanted: &[StageId]) -> Vec<(StageId, Result<Resolv
             known.insert(*id, stage.inherited.clone());
         }
         all.push((*id, resolved));
+        if graph.budget().check().is_err() {
+            break;
+        }
     }
     all
 }
@@ -266,6 +283,12 @@ fn needed(stages: &[Stage], target: StageId) -> Vec<StageId> {
 }
 
 impl Graph {
+    /// Returns the build's budget.
+    #[must_use]
+    pub fn budget(&self) -> &Budget {
+        &self.shared.options.budget
+    }
+
     /// Returns the stage with the given ID.
     ///
     /// # Panics

@@ -6,6 +6,7 @@ use gantry_model::ByteSize;
 use super::resolve::Resolver;
 use crate::ast::Word;
 use crate::diagnostic::Diagnostic;
+use crate::limits::MOUNTS_MAX;
 use crate::operation::{Mount, Sharing, Source};
 use crate::paths::{absolute, file_name};
 
@@ -62,10 +63,16 @@ pub(crate) fn from_of(text: &str) -> Option<String> {
 impl Resolver<'_> {
     /// Resolves the `--mount` flags of a `RUN`.
     pub(super) fn mounts(&mut self, words: &[Word]) -> Result<Vec<Mount>, Diagnostic> {
+        if let Some(word) = words.get(MOUNTS_MAX) {
+            let help = "mount a common parent directory, or split the command".to_string();
+            return Err(Diagnostic::error(word.span, format!("RUN has more than {MOUNTS_MAX} mounts")).help(help));
+        }
         let mut found = Vec::new();
         for word in words {
             let ssh_count = found.iter().filter(|mount| matches!(mount, Mount::Ssh { .. })).count();
             let mount = self.mount_fields(word).and_then(|fields| fields.build(self, ssh_count));
+            // Each target can hold a copy of the working directory.
+            self.graph.budget().charge_copy(&mount)?;
             found.push(mount.map_err(|error| error.at(word.span))?);
         }
         Ok(found)

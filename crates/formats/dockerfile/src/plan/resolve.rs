@@ -11,9 +11,11 @@ use super::arguments::{Values, proxies};
 use super::title::{Titles, describe, is_numbered};
 use super::{Base, Graph, Inherited, ResolvedStage, Stage, StageId};
 use crate::ast::{CommandLine, Instruction, Kind, RunArgs, Word};
+use crate::budget::BudgetError;
 use crate::config::{Config, PATH_DEFAULT};
 use crate::diagnostic::{Diagnostic, Rule, Span};
 use crate::expand::{Lexer, expand};
+use crate::limits::DIAGNOSTICS_MAX;
 use crate::lint::Lints;
 use crate::operation::{CreateDir, History, Network, Operation, Run, Script, Security, Source, Step};
 use crate::parse::{marker, parse_trigger};
@@ -61,6 +63,8 @@ impl Graph {
         let stage = self.stage(id);
         let text = &self.shared.dockerfile.stages[id.0 as usize];
         let replaced = matches!(stage.base, Base::Context { replaces: true, .. });
+        self.charge_inherited(inherited)
+            .map_err(|error| vec![Diagnostic::error(stage.span, error.to_string())])?;
         let mut config = inherited.config.clone();
         let triggers = std::mem::take(&mut config.on_build);
         let triggers = if replaced {
@@ -79,7 +83,14 @@ impl Graph {
             .chain(own.iter().map(|instruction| (instruction, false)))
         {
             if let Err(error) = resolver.apply(instruction, on_build) {
+                if let Err(exhausted) = self.budget().check() {
+                    errors.push(Diagnostic::error(instruction.span, exhausted.to_string()));
+                    break;
+                }
                 errors.push(error);
+                if errors.len() >= DIAGNOSTICS_MAX {
+                    break;
+                }
             }
         }
         if !errors.is_empty() {
@@ -87,6 +98,13 @@ impl Graph {
             return Err(errors);
         }
         Ok(resolver.finish(base_title))
+    }
+
+    /// Charges for the two copies that a [`ResolvedStage`] keeps, and for collecting the variables.
+    fn charge_inherited(&self, inherited: &Inherited) -> Result<(), BudgetError> {
+        self.budget().charge_copy(&(inherited, &inherited.config))?;
+        let names = inherited.config.env.len() + inherited.arguments.len();
+        self.budget().charge_search(names * names / 2)
     }
 
     fn titles<'i>(&self, stage: &Stage, instructions: impl Iterator<Item = &'i Instruction>) -> Titles {
@@ -153,13 +171,14 @@ impl<'g> Resolver<'g> {
 
     fn apply(&mut self, instruction: &Instruction, on_build: bool) -> Result<(), Diagnostic> {
         self.lints.enter(&instruction.comments);
-        let shown = describe(instruction, self.escape(), &self.variables);
+        let shown = describe(instruction, self.escape(), &self.variables, self.graph.budget());
         let (operation, history) = self.operation(instruction)?;
         self.needs.extend(operation.stages());
         let Some(created_by) = history else { return Ok(()) };
         let has_layer = operation != Operation::Config;
         let shown = if on_build { format!("ONBUILD {shown}") } else { shown };
         let title = if has_layer { self.titles.numbered(&shown) } else { shown };
+        self.graph.budget().charge_copy(&(&title, &operation, &created_by))?;
         self.steps.push(Step {
             span: instruction.span,
             title,
@@ -207,6 +226,9 @@ impl<'g> Resolver<'g> {
         } else {
             args
         };
+        self.graph
+            .budget()
+            .charge_search(self.arguments.len() * self.name_count())?;
         let history = format!("RUN {}{} # buildkit", self.arguments_for_history(), args.join(" "));
         let run = Run {
             args,
@@ -233,6 +255,9 @@ impl<'g> Resolver<'g> {
     fn arguments_for_history(&self) -> String {
         let mut shown = Values::default();
         for (name, value) in &self.arguments {
+            if self.variables.get(name).is_some() && shown.get(name).is_some() {
+                continue;
+            }
             let value = self.variables.get(name).or(value.as_deref()).unwrap_or_default();
             shown.set(name, value);
         }
@@ -268,9 +293,10 @@ impl<'g> Resolver<'g> {
     }
 
     pub fn expand_with(&mut self, lexer: Lexer, word: &Word) -> Result<crate::expand::Expansion, Diagnostic> {
-        let expansion = expand(lexer, &word.text, &self.variables);
+        let expansion = expand(lexer, &word.text, &self.variables, self.graph.budget());
         let expansion = expansion.map_err(|error| Diagnostic::error(word.span, error.to_string()))?;
         for name in &expansion.unmatched {
+            self.graph.budget().charge_suggestion(name, self.name_count())?;
             self.report_undefined(name, word.span);
         }
         Ok(expansion)
@@ -297,6 +323,11 @@ impl<'g> Resolver<'g> {
         self.graph
             .shared
             .source(name, self.stage.id.0 as usize, &self.graph.stages)
+    }
+
+    /// Returns the number of names that a search for a variable may compare.
+    pub fn name_count(&self) -> usize {
+        self.variables.pairs().len() + self.arguments.len()
     }
 
     pub fn escape(&self) -> char {

@@ -75,6 +75,8 @@ impl Resolver<'_> {
                 (None, Some(default)) => Some(self.expand(default)?),
                 (None, None) => shared.globals.values.get(name).map(ToString::to_string),
             };
+            self.graph.budget().charge_search(self.name_count())?;
+            self.graph.budget().charge_copy(&value)?;
             shown.push_str(&format!(" {name}"));
             if let Some(value) = &value {
                 self.variables.set(name, value);
@@ -88,6 +90,7 @@ impl Resolver<'_> {
     fn env(&mut self, instruction: &Instruction, pairs: &[Pair]) -> Result<String, Diagnostic> {
         let mut shown = "ENV".to_string();
         for (name, value) in self.pairs(instruction, pairs)? {
+            self.graph.budget().charge_search(self.name_count())?;
             self.check_secret("ENV", &name, instruction.span);
             shown.push_str(&format!(" {name}={value}"));
             self.variables.set(&name, &value);
@@ -190,6 +193,7 @@ impl Resolver<'_> {
                     );
                     self.lints.add(Rule::ExposeInvalidFormat, word.span, message);
                 }
+                self.graph.budget().charge_copy(&found.ports)?;
                 all.extend(found.ports);
             }
         }

@@ -1,6 +1,7 @@
 //! Step titles for progress output: `[build 2/5] RUN make`.
 
 use crate::ast::{Instruction, Kind};
+use crate::budget::Budget;
 use crate::expand::{Lexer, Variables, expand};
 use crate::redact::redact_credentials;
 
@@ -36,7 +37,7 @@ pub(crate) const fn is_numbered(kind: &Kind) -> bool {
 }
 
 /// Formats the instruction on one line, expanding variables where possible.
-pub(crate) fn describe(instruction: &Instruction, escape: char, variables: &dyn Variables) -> String {
+pub(crate) fn describe(instruction: &Instruction, escape: char, variables: &dyn Variables, budget: &Budget) -> String {
     let is_run = matches!(instruction.kind, Kind::Run(_));
     let lexer = Lexer {
         raw_quotes: is_run,
@@ -53,7 +54,7 @@ pub(crate) fn describe(instruction: &Instruction, escape: char, variables: &dyn 
         };
         text.push_str(&format!(" ({}{more})", lines.next().unwrap_or_default()));
     }
-    let text = expand(lexer, &text, variables).map_or(text, |expansion| expansion.text);
+    let text = expand(lexer, &text, variables, budget).map_or(text, |expansion| expansion.text);
     let is_add = matches!(instruction.kind, Kind::Add(_));
     let text = if is_add { redact_credentials(&text) } else { text };
     match text.split_once([' ', '\t']) {

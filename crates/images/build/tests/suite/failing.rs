@@ -138,3 +138,17 @@ fn full_disk_is_reported_and_leaves_the_store_usable() {
     }
     nix::mount::umount2(&point, nix::mount::MntFlags::MNT_DETACH).expect("unmounts");
 }
+
+#[test]
+fn mounts_and_platforms_are_limited() {
+    if !can_run() {
+        return;
+    }
+    let mut lab = Lab::with_busybox();
+    let mounts = "--mount=type=ssh ".repeat(257);
+    let (built, _) = lab.try_build(&format!("FROM busybox\nRUN {mounts}true\n"));
+    assert!(built.expect_err("it fails").reason.contains("more than 256 mounts"));
+    lab.request.spec.platforms = (0..17).map(|number| format!("linux/arm/v{number}")).collect();
+    let (built, _) = lab.try_build("FROM scratch\n");
+    assert!(built.expect_err("it fails").reason.contains("at most 16 platforms"));
+}

@@ -2,6 +2,7 @@
 
 use super::Body;
 use crate::ast::{CopyArgs, Word};
+use crate::budget::Budget;
 use crate::diagnostic::Diagnostic;
 use crate::expand::{Lexer, NoVariables, expand};
 use crate::parse::heredoc::{marker, markers};
@@ -56,7 +57,7 @@ fn split_with_heredocs(body: &Body<'_>) -> Vec<Word> {
         keep_unset: true,
         ..Lexer::new(body.escape)
     };
-    let words = expand(lexer, body.text(), &NoVariables).map(|expansion| expansion.words);
+    let words = expand(lexer, body.text(), &NoVariables, &Budget::default()).map(|expansion| expansion.words);
     let span = body.line.span(body.range.clone());
     words
         .unwrap_or_default()

@@ -1,0 +1,144 @@
+//! The memory and CPU budget of a build. Limits on single values do not suffice, because steps, stages and platforms multiply them.
+
+use std::fmt::{self, Debug, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use crate::diagnostic::Diagnostic;
+use crate::limits::{BUILD_BYTES_MAX, BUILD_COMPARISONS_MAX};
+
+/// Bytes added per token of a value's `Debug` form. They stand for pointers and allocator overhead.
+const TOKEN_BYTES: usize = 8;
+/// Cost of comparing two variable names, in character comparisons.
+const NAME_COMPARISONS: usize = 4;
+
+/// A build has used up its [`Budget`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum BudgetError {
+    /// Too many bytes.
+    #[error("the build expands to more than {0} bytes: use shorter variables, or fewer steps, stages or platforms")]
+    Bytes(usize),
+    /// Too many comparisons.
+    #[error("the build's variables take too long to expand: use fewer variables and pattern substitutions")]
+    Comparisons,
+}
+
+impl From<BudgetError> for Diagnostic {
+    fn from(error: BudgetError) -> Self {
+        Self::error(None, error.to_string())
+    }
+}
+
+/// What a build may spend. Clones share the counters, and after one charge has failed, all do.
+#[derive(Debug, Clone)]
+pub struct Budget {
+    bytes_max: usize,
+    comparisons_max: usize,
+    bytes: Arc<AtomicUsize>,
+    comparisons: Arc<AtomicUsize>,
+}
+
+impl Default for Budget {
+    fn default() -> Self {
+        Self::new(BUILD_BYTES_MAX, BUILD_COMPARISONS_MAX)
+    }
+}
+
+impl Budget {
+    fn new(bytes_max: usize, comparisons_max: usize) -> Self {
+        Self {
+            bytes_max,
+            comparisons_max,
+            bytes: Arc::default(),
+            comparisons: Arc::default(),
+        }
+    }
+
+    /// Charges for a copy of `value`. Its size is estimated from its `Debug` form, which covers fields that are added later.
+    ///
+    /// # Errors
+    /// Fails if the budget is used up.
+    pub fn charge_copy(&self, value: &impl Debug) -> Result<(), BudgetError> {
+        write!(Meter(self), "{value:?}").or_else(|_| self.check())
+    }
+
+    pub(crate) fn charge_bytes(&self, bytes: usize) -> Result<(), BudgetError> {
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.check()
+    }
+
+    pub(crate) fn charge_comparisons(&self, count: usize) -> Result<(), BudgetError> {
+        self.comparisons.fetch_add(count, Ordering::Relaxed);
+        self.check()
+    }
+
+    /// Charges for a linear search among `names` variables.
+    pub(crate) fn charge_search(&self, names: usize) -> Result<(), BudgetError> {
+        self.charge_comparisons(names * NAME_COMPARISONS)
+    }
+
+    /// Charges for the edit distances between `name` and `names` candidates of similar length.
+    pub(crate) fn charge_suggestion(&self, name: &str, names: usize) -> Result<(), BudgetError> {
+        self.charge_search(names * name.len().clamp(4, 64).pow(2))
+    }
+
+    pub(crate) fn check(&self) -> Result<(), BudgetError> {
+        if self.bytes.load(Ordering::Relaxed) > self.bytes_max {
+            return Err(BudgetError::Bytes(self.bytes_max));
+        }
+        if self.comparisons.load(Ordering::Relaxed) > self.comparisons_max {
+            return Err(BudgetError::Comparisons);
+        }
+        Ok(())
+    }
+}
+
+/// Charges for text and discards it.
+struct Meter<'a>(&'a Budget);
+
+impl Write for Meter<'_> {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        self.0.charge_bytes(text.len() + TOKEN_BYTES).map_err(|_| fmt::Error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{PlanOptions, Platform};
+
+    const LIMIT: usize = 1 << 20;
+
+    /// Returns whether `rest`, after a variable of 20 kB, is reported with `error`.
+    fn fails_with(rest: &str, budget: &Budget, error: BudgetError) -> bool {
+        let text = format!("FROM scratch AS base\nENV A={}\n{rest}\n", "a".repeat(20_000));
+        let mut options = PlanOptions::new(Platform::new("linux", "amd64", ""));
+        options.budget = budget.clone();
+        let found = crate::check(&crate::parse(&text).expect("valid"), options);
+        found.iter().any(|found| found.message == error.to_string())
+    }
+
+    #[test]
+    fn repeated_instructions_use_up_the_budget() {
+        let bytes = BudgetError::Bytes(LIMIT);
+        for (line, error) in [
+            ("RUN true\n", bytes),
+            ("LABEL b=$A\n", bytes),
+            ("FROM base\n", bytes),
+            ("EXPOSE 1-1000\n", bytes),
+            ("LABEL b=${A##*a*a*a}\n", BudgetError::Comparisons),
+        ] {
+            assert!(!fails_with(line, &Budget::new(LIMIT, LIMIT), error), "{line}");
+            assert!(
+                fails_with(&line.repeat(60), &Budget::new(LIMIT, LIMIT), error),
+                "{line}"
+            );
+        }
+    }
+
+    #[test]
+    fn plans_share_a_budget() {
+        let budget = Budget::new(LIMIT, LIMIT);
+        assert!((0..60).any(|_| fails_with("", &budget, BudgetError::Bytes(LIMIT))));
+    }
+}

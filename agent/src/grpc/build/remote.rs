@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use gantry_proto::api::{
     build_input, build_output,
 };
 use gantry_rpc::task;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tonic::{Status, Streaming};
 
 use crate::host::blocking;
@@ -33,6 +33,14 @@ const SSH_BYTES: usize = 16 << 10;
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum digests per message.
 const DIGESTS_MAX: usize = 10_000;
+/// Maximum estimated memory for the listings of all contexts: about a million files.
+const LISTING_BYTES_MAX: usize = 512 << 20;
+/// Estimated memory per context or entry, apart from its text.
+const ENTRY_BYTES: usize = 384;
+/// Maximum bytes in all secrets of a build.
+const SECRET_BYTES_MAX: usize = 16 << 20;
+/// Maximum open SSH agent connections; each holds a thread and a descriptor.
+const SSH_CONNECTIONS_MAX: usize = 128;
 
 /// The response stream.
 type Output = mpsc::Sender<Result<BuildOutput, Status>>;
@@ -44,6 +52,8 @@ pub(super) struct RemoteClient {
     cancel: Cancel,
     ssh: BTreeSet<String>,
     connections: AtomicU32,
+    ssh_permits: Arc<Semaphore>,
+    has_refused_ssh: AtomicBool,
     /// The next ID for the agent's own steps. These count down, while the executor's count up from 0.
     steps: AtomicU32,
     inbox: Mutex<Inbox>,
@@ -60,9 +70,41 @@ struct Inbox {
     awaited: BTreeSet<Digest>,
     arriving: BTreeMap<Digest, Incoming>,
     secrets: BTreeMap<String, Option<Vec<u8>>>,
-    ssh: BTreeMap<u32, UnixStream>,
+    requested_secrets: BTreeSet<String>,
+    secret_bytes: usize,
+    listing_bytes: usize,
+    /// Each connection is shared with its reading thread.
+    ssh: BTreeMap<u32, Arc<UnixStream>>,
     /// Set to the cause once no more input will arrive.
     closed: Option<ApiError>,
+}
+
+impl Inbox {
+    /// Accounts for a part of a listing. Clients send these without a request, so all names share one limit.
+    fn charge_listing(&mut self, message: &ContextEntries) -> Result<(), ApiError> {
+        self.listing_bytes += prost::Message::encoded_len(message) + (message.entries.len() + 1) * ENTRY_BYTES;
+        if self.listing_bytes > LISTING_BYTES_MAX {
+            return Err(ApiError::invalid("build context", "has too many files").hint("exclude some in .dockerignore"));
+        }
+        Ok(())
+    }
+
+    fn add_secret(&mut self, reply: SecretReply) -> Result<(), ApiError> {
+        if !self.requested_secrets.contains(&reply.id) {
+            return Err(ApiError::invalid(
+                "build",
+                "the client sent a secret that was not requested",
+            ));
+        }
+        self.secret_bytes += reply.data.len();
+        if self.secret_bytes > SECRET_BYTES_MAX {
+            let reason = format!("the secrets exceed {SECRET_BYTES_MAX} bytes");
+            return Err(ApiError::invalid("build", reason).hint("pass fewer or smaller secrets"));
+        }
+        let value = (!reply.missing).then(|| reply.data.to_vec());
+        self.secrets.insert(reply.id, value);
+        Ok(())
+    }
 }
 
 impl RemoteClient {
@@ -73,6 +115,8 @@ impl RemoteClient {
             cancel,
             ssh: super::ssh_ids(request),
             connections: AtomicU32::new(0),
+            ssh_permits: Arc::new(Semaphore::new(SSH_CONNECTIONS_MAX)),
+            has_refused_ssh: AtomicBool::new(false),
             steps: AtomicU32::new(u32::MAX),
             inbox: Mutex::default(),
             changed: Condvar::new(),
@@ -136,10 +180,7 @@ impl RemoteClient {
         match message.input {
             Some(build_input::Input::Entries(entries)) => self.handle_entries(entries),
             Some(build_input::Input::File(chunk)) => self.handle_file(chunk),
-            Some(build_input::Input::Secret(reply)) => {
-                self.handle_secret(reply);
-                Ok(())
-            }
+            Some(build_input::Input::Secret(reply)) => self.handle_secret(reply),
             Some(build_input::Input::Ssh(data)) => {
                 self.handle_ssh(data);
                 Ok(())
@@ -149,6 +190,7 @@ impl RemoteClient {
     }
 
     fn handle_entries(&self, message: ContextEntries) -> Result<(), ApiError> {
+        self.inbox().charge_listing(&message)?;
         let entries = Vec::<ContextEntry>::from_proto(message.entries)?;
         let mut inbox = self.inbox();
         inbox
@@ -193,22 +235,21 @@ impl RemoteClient {
         Ok(())
     }
 
-    fn handle_secret(&self, reply: SecretReply) {
-        let value = (!reply.missing).then(|| reply.data.to_vec());
-        self.inbox().secrets.insert(reply.id, value);
+    fn handle_secret(&self, reply: SecretReply) -> Result<(), ApiError> {
+        self.inbox().add_secret(reply)?;
         self.changed.notify_all();
+        Ok(())
     }
 
     fn handle_ssh(&self, data: SshData) {
-        let mut inbox = self.inbox();
-        let Some(connection) = inbox.ssh.get_mut(&data.connection) else {
+        let Some(connection) = self.inbox().ssh.get(&data.connection).cloned() else {
             return;
         };
         // The container may have closed its end.
-        let written = connection.write_all(&data.data);
+        let written = (&*connection).write_all(&data.data);
         if data.closed || written.is_err() {
             let _ = connection.shutdown(Shutdown::Both);
-            inbox.ssh.remove(&data.connection);
+            self.inbox().ssh.remove(&data.connection);
         }
     }
 
@@ -291,7 +332,10 @@ impl Client for RemoteClient {
     }
 
     fn secret(&self, id: &str) -> Result<Option<Vec<u8>>, ApiError> {
-        self.send_blocking(build_output::Output::NeedSecret(id.to_string()))?;
+        let is_new = self.inbox().requested_secrets.insert(id.to_string());
+        if is_new {
+            self.send_blocking(build_output::Output::NeedSecret(id.to_string()))?;
+        }
         self.wait(|inbox| inbox.secrets.get(id).cloned())
     }
 
@@ -301,16 +345,31 @@ impl Client for RemoteClient {
 
     fn ssh(&self, id: &str, connection: UnixStream) {
         let number = self.connections.fetch_add(1, Ordering::Relaxed);
-        let Ok(mut reading) = connection.try_clone() else {
+        let Ok(permit) = Arc::clone(&self.ssh_permits).try_acquire_owned() else {
+            if !self.has_refused_ssh.swap(true, Ordering::Relaxed) {
+                self.event(BuildEvent::Warning {
+                    rule: String::new(),
+                    message: format!("refused an SSH agent connection: at most {SSH_CONNECTIONS_MAX} can be open"),
+                    line: 0,
+                });
+            }
             return;
         };
-        self.inbox().ssh.insert(number, connection);
+        let connection = Arc::new(connection);
+        let mut inbox = self.inbox();
+        if inbox.ssh.len() >= SSH_CONNECTIONS_MAX {
+            // A client may never confirm the end of a connection whose thread has exited.
+            inbox.ssh.retain(|_, open| Arc::strong_count(open) > 1);
+        }
+        inbox.ssh.insert(number, Arc::clone(&connection));
+        drop(inbox);
         let output = self.output.clone();
         let id = id.to_string();
         std::thread::spawn(move || {
+            let _permit = permit;
             let mut buffer = vec![0; SSH_BYTES];
             loop {
-                let length = reading.read(&mut buffer).unwrap_or(0);
+                let length = (&*connection).read(&mut buffer).unwrap_or(0);
                 let data = SshData {
                     connection: number,
                     id: id.clone(),
@@ -336,5 +395,42 @@ impl Client for RemoteClient {
             dir: dir.to_string(),
             data: bytes.into(),
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn secret(bytes: usize) -> SecretReply {
+        SecretReply {
+            id: "key".to_string(),
+            data: vec![0_u8; bytes].into(),
+            missing: false,
+        }
+    }
+
+    #[test]
+    fn keeps_only_requested_secrets_within_the_limit() {
+        let mut inbox = Inbox::default();
+        assert!(inbox.add_secret(secret(1)).is_err());
+        assert!(inbox.secrets.is_empty());
+        inbox.requested_secrets.insert("key".to_string());
+        assert!(inbox.add_secret(secret(1)).is_ok());
+        assert!(inbox.add_secret(secret(SECRET_BYTES_MAX)).is_err());
+    }
+
+    #[test]
+    fn names_of_empty_contexts_count_towards_the_limit() {
+        let mut inbox = Inbox::default();
+        let message = ContextEntries {
+            context: "a".repeat(LISTING_BYTES_MAX / 512),
+            entries: Vec::new(),
+            last: true,
+        };
+        assert_eq!(
+            (0..600).position(|_| inbox.charge_listing(&message).is_err()),
+            Some(511)
+        );
     }
 }

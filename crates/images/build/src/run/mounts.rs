@@ -20,6 +20,8 @@ const SECRET_MODE: u32 = 0o400;
 const SOCKET_MODE: u32 = 0o600;
 const SCRIPT_MODE: u32 = 0o755;
 const CACHE_MODE: u32 = 0o755;
+/// Maximum bytes in the secret mounts of one command. Each is a copy in the node's memory.
+const SECRET_BYTES_MAX: usize = 8 << 20;
 
 /// The mounts of one command. Their resources are released on drop.
 pub(super) struct PreparedMounts<'a> {
@@ -29,6 +31,7 @@ pub(super) struct PreparedMounts<'a> {
     held: Vec<CacheMountGuard<'a>>,
     mounted: Vec<Mounted>,
     secrets: Option<SecretDir>,
+    secret_bytes: usize,
     listeners: Vec<Listener>,
     points: Vec<PathBuf>,
 }
@@ -66,6 +69,7 @@ impl<'a> PreparedMounts<'a> {
             held: Vec::new(),
             mounted: Vec::new(),
             secrets: None,
+            secret_bytes: 0,
             listeners: Vec::new(),
             points: Vec::new(),
         };
@@ -214,6 +218,13 @@ impl<'a> PreparedMounts<'a> {
         let Some(content) = work.client.secret(id)? else {
             return not_provided("secret", id, *required);
         };
+        self.secret_bytes += content.len();
+        if self.secret_bytes > SECRET_BYTES_MAX {
+            return Err(BuildError::rejected(
+                format!("the command's secret mounts exceed {SECRET_BYTES_MAX} bytes"),
+                "mount fewer or smaller secrets",
+            ));
+        }
         if let Some(name) = variable {
             self.variables
                 .push(format!("{name}={}", String::from_utf8_lossy(&content)));

@@ -152,3 +152,15 @@ fn mounts_and_platforms_are_limited() {
     let (built, _) = lab.try_build("FROM scratch\n");
     assert!(built.expect_err("it fails").reason.contains("at most 16 platforms"));
 }
+
+#[test]
+fn copies_of_secrets_are_limited() {
+    if !can_run() {
+        return;
+    }
+    let mut lab = Lab::with_busybox();
+    lab.secrets.insert("key".to_string(), vec![b'a'; 1 << 20]);
+    let mounts = "--mount=type=secret,id=key ".repeat(9);
+    let (built, _) = lab.try_build(&format!("FROM busybox\nRUN {mounts}true\n"));
+    assert!(built.expect_err("it fails").reason.contains("secret mounts exceed"));
+}

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_dockerfile::Key;
+use gantry_dockerfile::{Budget, Key};
 use gantry_image_store::{GcNode, Lease, Selector};
 use gantry_model::build::{BuildEvent, BuildRequest, CACHE_ANNOTATION, cache_context};
 use gantry_model::spec::BuildCache;
@@ -38,6 +38,8 @@ pub(crate) struct ImportedCache {
     pub(crate) steps: BTreeMap<Key, (Digest, CacheRecord)>,
     /// Entries of linked steps, by parent-independent key.
     pub(crate) linked: BTreeMap<Key, (Digest, CacheRecord)>,
+    /// Separate from the build's budget, since an oversized cache is only a warning.
+    budget: Budget,
 }
 
 impl ImportedCache {
@@ -119,6 +121,7 @@ impl ImportedCache {
             .annotations
             .get(CACHE_ANNOTATION)
             .and_then(|value| value.as_str());
+        self.budget.charge_copy(&text)?;
         // An image from another builder or version contributes no entries.
         let shared: Vec<AnnotationEntry> = text
             .and_then(|text| serde_json::from_str(text).ok())

@@ -9,6 +9,11 @@ use std::path::{Path, PathBuf};
 use super::{Tree, Visit, Walk, resolve};
 use crate::error::{BuildError, Result};
 
+/// Maximum estimated bytes of the paths that one source visits. Symlinks to directories and `**` multiply them with each component.
+const VISITED_BYTES_MAX: usize = 256 << 20;
+/// Estimated memory per path, apart from its text.
+const PATH_BYTES: usize = 64;
+
 /// A path matched by a source pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SourceMatch {
@@ -32,10 +37,22 @@ pub(crate) fn pick(tree: &dyn Tree, source: &str) -> Result<Vec<SourceMatch>> {
     let kept_from = source.find("/./").map_or(0, |at| parts(&source[..at]).len());
     let parts = parts(source);
     let mut found = vec![PathBuf::new()];
+    let mut visited_bytes = 0;
     for part in &parts {
-        let mut next = Vec::new();
+        let mut next: Vec<PathBuf> = Vec::new();
         for place in found {
+            let known = next.len();
             expand(tree, &place, part, &mut next)?;
+            visited_bytes += next[known..]
+                .iter()
+                .map(|path| path.as_os_str().len() + PATH_BYTES)
+                .sum::<usize>();
+            if visited_bytes > VISITED_BYTES_MAX {
+                return Err(BuildError::rejected(
+                    format!("{source:?} matches too many paths"),
+                    "use fewer wildcards, or copy the directory",
+                ));
+            }
         }
         next.sort();
         next.dedup();

@@ -41,6 +41,8 @@ const ENTRY_BYTES: usize = 384;
 const SECRET_BYTES_MAX: usize = 16 << 20;
 /// Maximum open SSH agent connections; each holds a thread and a descriptor.
 const SSH_CONNECTIONS_MAX: usize = 128;
+/// Maximum partly received files; each holds a descriptor.
+const ARRIVING_MAX: usize = 256;
 
 /// The response stream.
 type Output = mpsc::Sender<Result<BuildOutput, Status>>;
@@ -216,6 +218,11 @@ impl RemoteClient {
             let mut inbox = self.inbox();
             if !inbox.awaited.contains(&digest) {
                 return Ok(());
+            }
+            if inbox.arriving.len() >= ARRIVING_MAX && !inbox.arriving.contains_key(&digest) {
+                return Err(invalid(format!(
+                    "the client sent more than {ARRIVING_MAX} files at once"
+                )));
             }
             inbox.arriving.remove(&digest)
         };
@@ -408,6 +415,22 @@ mod tests {
             data: vec![0_u8; bytes].into(),
             missing: false,
         }
+    }
+
+    #[test]
+    fn refuses_surplus_ssh_connections() {
+        let dir = tempfile::tempdir().unwrap();
+        let contents = Arc::new(Contents::open(dir.path()).unwrap());
+        let (output, mut sent) = mpsc::channel(1);
+        let client = RemoteClient::new(&BuildRequest::default(), output, contents, Cancel::new().unwrap());
+        let mut peers = Vec::new();
+        for _ in 0..=SSH_CONNECTIONS_MAX {
+            let (connection, peer) = UnixStream::pair().unwrap();
+            client.ssh("default", connection);
+            peers.push(peer);
+        }
+        assert_eq!(client.inbox().ssh.len(), peers.len() - 1);
+        assert!(format!("{:?}", sent.try_recv()).contains("refused an SSH agent connection"));
     }
 
     #[test]

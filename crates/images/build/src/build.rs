@@ -25,7 +25,7 @@ use crate::work::{BuildJob, SharedState, StepIds, TopLayer};
 /// Duration of the lease that protects a build's content from garbage collection; longer than any build.
 const LEASE: DurationMs = DurationMs::secs(24 * 3600);
 
-/// Maximum target platforms; each keeps its own plan and context trees.
+/// Maximum target platforms; each keeps its own plan and results.
 const PLATFORMS_MAX: usize = 16;
 
 /// A build error and its Dockerfile line.
@@ -120,6 +120,7 @@ fn build_one(work: BuildJob<'_>) -> std::result::Result<BuiltTarget<'_>, BuildFa
         .map(|stage| stage.resolved.config.clone())
         .unwrap_or_default();
     let stages = execute(&work, stages)?;
+    work.release_contexts();
     let Some(finished) = stages.get(&target).cloned() else {
         return Err(BuildError::rejected("the target was not built", "").into());
     };

@@ -38,7 +38,11 @@ pub struct Incoming {
 }
 
 impl Contents {
-    pub(crate) fn open(dir: &Path) -> Result<Self> {
+    /// Opens or creates the store in `dir`.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn open(dir: &Path) -> Result<Self> {
         fs::create_dir_all(dir).map_err(BuildError::io("create directory", dir))?;
         let contents = Self {
             dir: dir.to_path_buf(),

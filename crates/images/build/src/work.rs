@@ -377,6 +377,11 @@ impl<'a> BuildJob<'a> {
         Ok(Arc::new(RootTree::new(view, place)))
     }
 
+    /// Frees the trees of the contexts, which would otherwise add up over the platforms.
+    pub(crate) fn release_contexts(&self) {
+        self.contexts.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+
     /// Returns a context's tree, waiting for its entry list.
     pub(crate) fn context(&self, name: &str) -> Result<Arc<ContextTree>> {
         let mut contexts = self.contexts.lock().unwrap_or_else(PoisonError::into_inner);

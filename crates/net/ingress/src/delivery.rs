@@ -65,15 +65,21 @@ impl Delivery {
         &self.in_flight.client
     }
 
-    /// Reserves the memory of the request, unless that has been done.
-    pub(crate) fn admit(&self, namespace: &Account, request: &Parts) -> Result<(), Exceeded> {
+    /// Reserves the memory of the request and of what its rule adds, unless that has been done.
+    pub(crate) fn admit(&self, namespace: &Account, request: &Parts, added_bytes: u64) -> Result<(), Exceeded> {
         if self.reservation.get().is_none() {
             // The head is copied for the replica.
-            let bytes = REQUEST_BYTES + 2 * head_bytes(request);
+            let bytes = REQUEST_BYTES + 2 * head_bytes(request) + added_bytes;
             let reservation = self.client().slot.reserve(namespace, bytes)?;
             self.reservation.get_or_init(|| reservation);
         }
         Ok(())
+    }
+
+    /// Reserves more for an admitted request. Returns `false` if its shares have no room.
+    pub(crate) fn grow(&self, bytes: u64) -> bool {
+        let reservation = self.reservation.get().filter(|own| own.usage().may_grow(bytes));
+        reservation.inspect(|own| own.extend(bytes)).is_some()
     }
 
     /// Reserves the memory of large buffers, if there is plenty.

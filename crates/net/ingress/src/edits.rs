@@ -59,6 +59,14 @@ impl HeaderEdits {
         removed.any(|removed| removed.len() == name.len() && removed.bytes().map(unified).eq(name.bytes().map(unified)))
     }
 
+    /// Returns the size of the appended headers, which each message has a copy of.
+    pub(crate) fn bytes(&self) -> usize {
+        self.append
+            .iter()
+            .map(|(name, value)| name.as_str().len() + value.len())
+            .sum()
+    }
+
     /// Changes the headers of a response.
     pub(crate) fn apply(&self, headers: &mut HeaderMap) {
         for name in self.remove.iter().filter(|name| !is_framing(name.as_str())) {

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use gantry_model::spec::{
-    Expression, IngressRule, PathPattern, PathRewrite, RegexError, RegexScope, Scheme, compile_regex,
+    Expression, IngressRule, Meter, PathPattern, PathRewrite, RegexError, RegexScope, Scheme, WorkError, compile_regex,
 };
 use gantry_model::url_path::{self, PathError};
 use hyper::header::{HeaderName, HeaderValue};
@@ -13,6 +13,7 @@ use crate::backends::{Backend, Order, Setting};
 use crate::edits::{HeaderEdits, HeaderError};
 use crate::headers::Outgoing;
 use crate::snapshot::IngressSnapshot;
+use crate::target::TargetError;
 
 /// What the filters of a rule need besides its spec.
 #[derive(Default)]
@@ -80,14 +81,20 @@ impl Rewrite {
         })
     }
 
-    fn apply<'a>(rewrite: Option<&'a Self>, matched: &PathPattern, request: &Outgoing<'a>) -> PathAndQuery<'a> {
+    fn apply<'a>(
+        rewrite: Option<&'a Self>,
+        matched: &PathPattern,
+        request: &Outgoing<'a>,
+        meter: &impl Meter,
+    ) -> Result<PathAndQuery<'a>, WorkError> {
         let Some(Self { spec, regex }) = rewrite else {
-            return (Cow::Borrowed(request.path), request.query);
+            return Ok((Cow::Borrowed(request.path), request.query));
         };
-        match (spec.apply(regex.as_ref(), matched, request.path), request.query) {
+        let path = spec.apply(regex.as_ref(), matched, request.path, meter)?;
+        Ok(match (path, request.query) {
             (path, Some(query)) if path.contains('?') => (Cow::Owned(format!("{path}&{query}")), None),
             unchanged => unchanged,
-        }
+        })
     }
 }
 
@@ -140,28 +147,34 @@ impl Filters {
         &'a self,
         rule: &IngressRule,
         request: &Outgoing<'a>,
-    ) -> Result<PathAndQuery<'a>, PathError> {
-        let (path, query) = Rewrite::apply(self.rewrite.as_ref(), &rule.path, request);
+        meter: &impl Meter,
+    ) -> Result<PathAndQuery<'a>, TargetError> {
+        let (path, query) = Rewrite::apply(self.rewrite.as_ref(), &rule.path, request, meter)?;
         if self.rewrite.is_some() && path.split('?').next().is_some_and(url_path::has_parent_segment) {
-            return Err(PathError::Ambiguous);
+            return Err(PathError::Ambiguous.into());
         }
         Ok((path, query))
     }
 
     /// Returns `earlier` with the change of `X-Forwarded-Prefix` for a path, if the rule has one.
-    pub(crate) fn with_prefix(&self, rule: &IngressRule, path: &str, earlier: &HeaderEdits) -> Option<HeaderEdits> {
-        let rewrite = self.rewrite.as_ref().filter(|_| rule.filters.forwards_prefix)?;
-        let prefix = rewrite
-            .regex
-            .as_ref()?
-            .group(path, 1)
-            .filter(|prefix| !prefix.is_empty());
+    pub(crate) fn with_prefix(
+        &self,
+        rule: &IngressRule,
+        path: &str,
+        earlier: &HeaderEdits,
+        meter: &impl Meter,
+    ) -> Result<Option<HeaderEdits>, WorkError> {
+        let rewrite = self.rewrite.as_ref().filter(|_| rule.filters.forwards_prefix);
+        let Some(regex) = rewrite.and_then(|rewrite| rewrite.regex.as_ref()) else {
+            return Ok(None);
+        };
+        let prefix = regex.group(path, 1, meter)?.filter(|prefix| !prefix.is_empty());
         let value = prefix.and_then(|prefix| HeaderValue::from_bytes(prefix).ok());
         let name = HeaderName::from_static("x-forwarded-prefix");
         let mut edits = earlier.clone();
         edits.append.extend(value.map(|value| (name.clone(), value)));
         edits.remove.push(name);
-        Some(edits)
+        Ok(Some(edits))
     }
 
     /// Returns the status and location, if the request for `host` is redirected. `port` returns that of the listener, if it is known.
@@ -171,7 +184,8 @@ impl Filters {
         request: &Outgoing<'_>,
         host: &str,
         port: impl FnOnce() -> Option<u16>,
-    ) -> Option<(u16, String)> {
+        meter: &impl Meter,
+    ) -> Result<Option<(u16, String)>, WorkError> {
         let scheme = if request.client_info.is_https {
             Scheme::Https
         } else {
@@ -180,17 +194,19 @@ impl Filters {
         for (redirect, regex) in rule.filters.url_redirects.iter().zip(&self.url_patterns) {
             let authority = String::from_utf8_lossy(request.original_host());
             let url = format!("{scheme}://{authority}{}", request.target().concat());
-            if let Some(location) = redirect.apply(regex, &url) {
-                return Some((redirect.status, location));
+            if let Some(location) = redirect.apply(regex, &url, meter)? {
+                return Ok(Some((redirect.status, location)));
             }
         }
-        let redirect = rule.filters.redirect.as_ref()?;
+        let Some(redirect) = &rule.filters.redirect else {
+            return Ok(None);
+        };
         let origin = redirect.origin(scheme, host, port().unwrap_or(scheme.default_port()));
-        let location = match Rewrite::apply(self.redirect_path.as_ref(), &rule.path, request) {
+        let location = match Rewrite::apply(self.redirect_path.as_ref(), &rule.path, request, meter)? {
             (path, Some(query)) => format!("{origin}{path}?{query}"),
             (path, None) => format!("{origin}{path}"),
         };
-        Some((redirect.status, location))
+        Ok(Some((redirect.status, location)))
     }
 }
 

@@ -7,9 +7,9 @@ use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf as _, BufMut as _, Bytes};
 use gantry_dialer::ConnectError;
-use gantry_model::spec::{ForwardAuth, HostPattern};
+use gantry_model::spec::{ForwardAuth, HostPattern, WorkError};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::Body;
 use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue, LOCATION, RETRY_AFTER, SET_COOKIE, WWW_AUTHENTICATE};
@@ -18,6 +18,7 @@ use hyper::{HeaderMap, Request, Response, StatusCode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::backends::Backend;
+use crate::delivery::Delivery;
 use crate::edits::{HeaderEdits, is_hop_by_hop};
 use crate::forward::{ForwardError, subrequest};
 use crate::headers::Outgoing;
@@ -27,12 +28,15 @@ use crate::response_body::ServerBody;
 use crate::rule::{Authentication, Rule};
 use crate::scope::Scope;
 use crate::target::Target;
+use crate::work::Work;
 use crate::worker::Worker;
 
 /// Timeout for the whole response of an authentication service, as in Traefik.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of that response, which may be a sign-in page.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// Maximum length of a URL or header after its variables are replaced: that of a request head.
+const EXPANDED_BYTES_MAX: usize = 64 << 10;
 /// What is encoded in the value of a query parameter.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
@@ -71,6 +75,12 @@ enum ServiceError {
     Body,
     #[error("it has responded with {0}")]
     Status(StatusCode),
+    #[error(transparent)]
+    Work(#[from] WorkError),
+    #[error("a URL for it is longer than {EXPANDED_BYTES_MAX} bytes: shorten that of the request")]
+    TooLong,
+    #[error("this site or client has too many open requests to wait for it")]
+    NoRoom,
 }
 
 /// What authentication adds to a request and its response.
@@ -85,6 +95,8 @@ pub(crate) struct Guard<'a> {
     pub(crate) worker: &'a Worker,
     pub(crate) scope: &'a Scope,
     pub(crate) rule: &'a Rule,
+    pub(crate) work: &'a Work<'a>,
+    pub(crate) delivery: &'a Delivery,
     /// The host in lower case, without a port.
     pub(crate) host: &'a str,
     /// The request before any rewrite.
@@ -167,9 +179,9 @@ impl Guard<'_> {
     /// Sends the head of the request to the service.
     async fn ask(&self, spec: &ForwardAuth, service: Option<&Backend>) -> Result<Response<Bytes>, ServiceError> {
         let builder = Request::builder().method(spec.method.as_deref().unwrap_or("GET"));
-        let built = builder.uri(self.expand(&spec.url)).body(());
+        let built = builder.uri(self.expand(&spec.url)?).body(());
         let (parts, ()) = built.map_err(|_| ServiceError::Invalid)?.into_parts();
-        let headers = self.headers(spec);
+        let headers = self.headers(spec)?;
         let routed = match service {
             Some(_) => None,
             None => self.service_rule(spec, &parts)?,
@@ -193,7 +205,11 @@ impl Guard<'_> {
         };
         let mut request = Outgoing::new(&parts, self.request.origin, self.request.client_info);
         request.edits[0] = &edits;
-        buffered(subrequest(self.worker, service, &request, SERVICE_TIMEOUT).await?).await
+        buffered(
+            self.delivery,
+            subrequest(self.worker, service, &request, SERVICE_TIMEOUT).await?,
+        )
+        .await
     }
 
     /// Returns the rule for a URL that the ingress itself serves, or `None` for an external one.
@@ -210,9 +226,9 @@ impl Guard<'_> {
             path: parts.uri.path(),
         };
         let table = self.worker.routing.table();
-        let found = table.find(self.scope, &target).filter(|rule| {
+        let found = table.find(self.scope, &target, self.work)?.filter(|rule| {
             let is_specific = match is_variable && host == self.host {
-                true => !rule.matches(&Target { path: "/", ..target }),
+                true => rule.matches(&Target { path: "/", ..target }, self.work) == Ok(false),
                 false => matches!(rule.spec.host, HostPattern::Exact(_)),
             };
             is_specific && rule.setting.source.namespace == self.rule.setting.source.namespace
@@ -239,7 +255,7 @@ impl Guard<'_> {
         parts.headers = HeaderMap::from_iter(headers);
         let uri = parts.uri.clone();
         match client.request(Request::from_parts(parts, Empty::new())).await {
-            Ok(response) => buffered(response).await,
+            Ok(response) => buffered(self.delivery, response).await,
             Err(error) => {
                 let cause = gantry_dialer::with_sources(&error);
                 tracing::debug!(cause, host = uri.host(), "failed to reach the authentication service");
@@ -254,7 +270,7 @@ impl Guard<'_> {
     }
 
     /// Returns the headers for the service: those of the client that it may see, and the description of the request.
-    fn headers(&self, spec: &ForwardAuth) -> Vec<(HeaderName, HeaderValue)> {
+    fn headers(&self, spec: &ForwardAuth) -> Result<Vec<(HeaderName, HeaderValue)>, ServiceError> {
         let is_passed = |name: &str| {
             let is_reserved = crate::headers::is_reserved(name) || matches!(name, "te" | "trailer");
             let mut wanted = spec.request_headers.iter();
@@ -266,11 +282,11 @@ impl Guard<'_> {
         for (name, template) in DESCRIPTION {
             // A service that redirects by itself needs the whole URL, and oauth2-proxy would prefer this path.
             if name != "x-auth-request-redirect" || !spec.relays_denial {
-                let value = HeaderValue::try_from(self.expand(template)).ok();
+                let value = HeaderValue::try_from(self.expand(template)?).ok();
                 headers.extend(value.map(|value| (HeaderName::from_static(name), value)));
             }
         }
-        headers
+        Ok(headers)
     }
 
     /// Returns the response for a request that the service has not admitted.
@@ -283,7 +299,7 @@ impl Guard<'_> {
         let is_relayed = sign_in.is_none() && spec.relays_denial && !head.status.is_informational();
         let mut response = match sign_in {
             Some(url) => {
-                let location = HeaderValue::try_from(self.expand(url)).map_err(|_| ServiceError::Invalid)?;
+                let location = HeaderValue::try_from(self.expand(url)?).map_err(|_| ServiceError::Invalid)?;
                 let mut response = text(StatusCode::FOUND, "");
                 response.headers_mut().insert(LOCATION, location);
                 response
@@ -308,7 +324,7 @@ impl Guard<'_> {
     }
 
     /// Replaces the variables in one pass, so that a `$` in the request stays as it is.
-    fn expand(&self, template: &str) -> String {
+    fn expand(&self, template: &str) -> Result<String, ServiceError> {
         let request = self.request;
         let mut pieces = template.split('$');
         let mut expanded = pieces.next().unwrap_or_default().to_string();
@@ -326,8 +342,12 @@ impl Guard<'_> {
                 _ => format!("${name}"),
             };
             expanded += rest;
+            if expanded.len() > EXPANDED_BYTES_MAX {
+                return Err(ServiceError::TooLong);
+            }
         }
-        expanded
+        reserve(self.delivery, expanded.len())?;
+        Ok(expanded)
     }
 
     /// Returns the host as it was matched, with the client's port. The service may not know that `A.example.com.` is the same host.
@@ -345,16 +365,24 @@ impl Guard<'_> {
 }
 
 /// Reads a whole response, so that its connection can be reused.
-async fn buffered<B>(response: Response<B>) -> Result<Response<Bytes>, ServiceError>
+async fn buffered<B>(delivery: &Delivery, response: Response<B>) -> Result<Response<Bytes>, ServiceError>
 where
     B: Body<Error: Into<Box<dyn std::error::Error + Send + Sync>>>,
 {
     let (head, body) = response.into_parts();
-    let collected = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-    Ok(Response::from_parts(
-        head,
-        collected.map_err(|_| ServiceError::Body)?.to_bytes(),
-    ))
+    let mut body = std::pin::pin!(Limited::new(body, RESPONSE_BYTES_MAX));
+    let mut collected: Vec<u8> = Vec::new();
+    while let Some(frame) = body.frame().await {
+        if let Ok(data) = frame.map_err(|_| ServiceError::Body)?.into_data() {
+            reserve(delivery, data.remaining())?;
+            collected.put(data);
+        }
+    }
+    Ok(Response::from_parts(head, Bytes::from(collected)))
+}
+
+fn reserve(delivery: &Delivery, bytes: usize) -> Result<(), ServiceError> {
+    delivery.grow(bytes as u64).then_some(()).ok_or(ServiceError::NoRoom)
 }
 
 fn failure(error: &ServiceError) -> Response<ServerBody> {

@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use gantry_model::Name;
-use gantry_model::spec::{HOST_LENGTH_MAX, HostPattern, HttpRequest, PathPattern};
+use gantry_model::spec::{HOST_LENGTH_MAX, HostPattern, HttpRequest, PathPattern, WorkError};
 
 use crate::rule::Rule;
+use crate::work::Work;
 
 /// Rules by host.
 #[derive(Clone, Default)]
@@ -77,15 +78,23 @@ impl Index {
     }
 
     /// Returns the matching rule with the best precedence, among those that `is_eligible` accepts.
-    pub(crate) fn find(&self, request: &impl HttpRequest, is_eligible: impl Fn(&Rule) -> bool) -> Option<&Arc<Rule>> {
+    /// Fails if a rule that could not be evaluated would come first.
+    pub(crate) fn find(
+        &self,
+        request: &impl HttpRequest,
+        work: &Work<'_>,
+        is_eligible: impl Fn(&Rule) -> bool,
+    ) -> Result<Option<&Arc<Rule>>, WorkError> {
         let mut hosts = self.naming(request.host()).chain(self.any.get(""));
-        hosts.find_map(|paths| {
+        let best = hosts.find_map(|paths| {
             let best_of_buckets = paths.candidates(request.path()).filter_map(|bucket| {
-                let mut rules = bucket.iter();
-                rules.find(|rule| rule.matches(request) && is_eligible(rule))
+                let eligible = bucket.iter().filter(|rule| is_eligible(rule));
+                let mut outcomes = eligible.map(|rule| (rule, rule.matches(request, work)));
+                outcomes.find(|(_, outcome)| *outcome != Ok(false))
             });
-            best_of_buckets.min_by(|a, b| a.precedence.cmp(&b.precedence))
-        })
+            best_of_buckets.min_by(|(a, _), (b, _)| a.precedence.cmp(&b.precedence))
+        });
+        best.map(|(rule, outcome)| outcome.map(|_| rule)).transpose()
     }
 
     /// Returns whether a namespace has the most specific pattern for a host, or `None` if there is none but that for all hosts.

@@ -74,6 +74,7 @@ mod transport;
 mod udp;
 mod upgrade;
 mod upstream;
+mod work;
 mod worker;
 
 pub use certificates::{CertificateError, Certificates};

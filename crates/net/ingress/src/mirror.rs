@@ -20,7 +20,7 @@ use crate::routing::BackendHint;
 use crate::upstream::Lease;
 use crate::worker::Worker;
 
-/// What a copy takes of the mirrors' memory besides its body: the size of the largest request head.
+/// What a copy takes of the mirrors' memory besides its body and the added headers: the size of the largest request head.
 const HEAD_BYTES: u32 = 64 << 10;
 /// Maximum concurrent copies per replica and worker, so that one slow mirror leaves room for others.
 const IN_FLIGHT_MAX: u32 = 64;
@@ -37,7 +37,10 @@ pub(crate) fn start(worker: &Worker, backend: &Backend, request: &Outgoing<'_>, 
     let upstream = worker.routing.pool(backend)?.pick(hint);
     let upstream = upstream.filter(|upstream| upstream.in_flight() < IN_FLIGHT_MAX)?;
     let memory = &worker.routing.mirror_memory;
-    let permit = Arc::clone(memory).try_acquire_many_owned(HEAD_BYTES).ok()?;
+    let edits = [request.edits[0], request.edits[1], &backend.request_headers];
+    let added_bytes: usize = edits.iter().map(|edits| edits.bytes()).sum();
+    let head_bytes = HEAD_BYTES + u32::try_from(added_bytes).ok()?;
+    let permit = Arc::clone(memory).try_acquire_many_owned(head_bytes).ok()?;
     let mut body = body.copy(memory);
     let common = Arc::clone(&worker.common);
     let lease = Lease::new(
@@ -50,7 +53,7 @@ pub(crate) fn start(worker: &Worker, backend: &Backend, request: &Outgoing<'_>, 
     let client_info = request.client_info;
     let host = request.host_override.map(str::to_string);
     let target = request.target().concat();
-    let edits = [request.edits[0], request.edits[1], &backend.request_headers].map(Clone::clone);
+    let edits = edits.map(Clone::clone);
     tokio::task::spawn_local(async move {
         let request = Outgoing {
             host_override: host.as_deref(),

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use gantry_model::ReplicaId;
-use gantry_model::spec::{Redirect, Scheme, UpstreamProtocol};
+use gantry_model::spec::{Redirect, Scheme, UpstreamProtocol, WorkError};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{
     ALLOW, CONNECTION, HeaderValue, LOCATION, RETRY_AFTER, SET_COOKIE, STRICT_TRANSPORT_SECURITY, UPGRADE,
@@ -36,6 +36,7 @@ use crate::scope::Scope;
 use crate::stats::RouteStats;
 use crate::table::Table;
 use crate::target::{self, Target, TargetError};
+use crate::work::{NamespaceMeter, Work};
 use crate::worker::Worker;
 use crate::{cors, grpc, mirror, upgrade};
 
@@ -70,7 +71,7 @@ pub(crate) async fn handle(
     // An HTTP/1 connection has one response at a time, which its limit covers.
     if request.version == Version::HTTP_2
         && !response.body().is_end_stream()
-        && let Err(exceeded) = delivery.admit(&worker.common.unrouted_requests, request)
+        && let Err(exceeded) = delivery.admit(&worker.common.unrouted_requests, request, 0)
     {
         response = too_many_requests(exceeded, request.version);
     }
@@ -126,6 +127,7 @@ async fn route(
     };
     loop {
         let table = worker.routing.table();
+        let work = Work::new(&worker.shares);
         let scope = client.scope(&host);
         if let Some(answer) = table.challenge(&scope, &host, &path) {
             return Ok(Response::new(ServerBody::text(Bytes::from(answer.to_string()))));
@@ -136,7 +138,7 @@ async fn route(
                 "this host needs another connection",
             ));
         }
-        let Some(rule) = table.route(&scope, &target)?.cloned() else {
+        let Some(rule) = table.route(&scope, &target, &work)?.cloned() else {
             return Ok(text(StatusCode::NOT_FOUND, "no route matches this host and path"));
         };
         let matched = Matched {
@@ -147,6 +149,7 @@ async fn route(
             scope: &scope,
             rule: &rule,
             target: &target,
+            work: &work,
             request: &request,
         };
         // A request may wait for long, and must then keep only its own rule in memory.
@@ -180,6 +183,7 @@ struct Matched<'a> {
     scope: &'a Scope,
     rule: &'a Arc<Rule>,
     target: &'a Target<'a>,
+    work: &'a Work<'a>,
     /// The request before any rewrite.
     request: &'a Outgoing<'a>,
 }
@@ -191,7 +195,8 @@ impl Matched<'_> {
         if progress.earlier_rule.is_some() && self.client.slot.usage(namespace).is_exhausted() {
             return Err(Exceeded::Namespace);
         }
-        self.delivery.admit(namespace, self.request.parts)
+        self.delivery
+            .admit(namespace, self.request.parts, self.rule.header_bytes)
     }
 
     /// Takes the steps that [`gantry_model::spec::IngressRule`] lists. Returns `None` if the request must start over.
@@ -204,6 +209,8 @@ impl Matched<'_> {
             worker: self.worker,
             scope: self.scope,
             rule: self.rule,
+            work: self.work,
+            delivery: self.delivery,
             host: self.target.host,
             request: self.request,
         };
@@ -240,18 +247,22 @@ impl Matched<'_> {
         }
         let rewritten = match filters
             .as_ref()
-            .map(|filters| filters.rewrite(spec, self.request))
+            .map(|filters| filters.rewrite(spec, self.request, &self.meter()))
             .transpose()
         {
             Ok(rewritten) => rewritten,
-            Err(error) => return Some(self.own(bad_request(self.request.parts, error.into()), progress)),
+            Err(error) => return Some(self.own(bad_request(self.request.parts, error), progress)),
         };
         let sticky = spec.sticky.as_ref();
         let sticky = sticky.and_then(|cookie| headers::cookie(&self.request.parts.headers, &cookie.name)?.parse().ok());
         let backend = self.choose_backend(sticky);
         let with_prefix = filters
             .as_ref()
-            .and_then(|filters| filters.with_prefix(spec, self.request.path, edits));
+            .map(|filters| filters.with_prefix(spec, self.request.path, edits, &self.meter()));
+        let with_prefix = match with_prefix.transpose() {
+            Ok(edits) => edits.flatten(),
+            Err(error) => return Some(self.own(bad_request(self.request.parts, error.into()), progress)),
+        };
         let mut request = *self.request;
         request.edits = [
             with_prefix.as_ref().unwrap_or(edits),
@@ -309,7 +320,8 @@ impl Matched<'_> {
     /// Returns whether the worker's current table has the same rule for the request.
     fn is_current(&self) -> bool {
         let table = self.worker.routing.table();
-        let found = || table.route(self.scope, self.target).ok().flatten();
+        let work = Work::new(&self.worker.shares);
+        let found = || table.route(self.scope, self.target, &work).ok().flatten();
         Rc::as_ptr(&table) == self.table.as_ptr() || found().is_some_and(|rule| Arc::ptr_eq(rule, self.rule))
     }
 
@@ -339,6 +351,10 @@ impl Matched<'_> {
         if self.worker.common.log.is_some() {
             trace.service = self.worker.routing.table().service_of(backend);
         }
+    }
+
+    fn meter(&self) -> NamespaceMeter<'_> {
+        self.work.meter(&self.rule.setting.source.namespace)
     }
 
     fn refusal(&self) -> Option<Response<ServerBody>> {
@@ -384,7 +400,11 @@ impl Matched<'_> {
             }
         };
         let filters = self.rule.filters.as_ref()?;
-        let (status, location) = filters.redirect(&self.rule.spec, self.request, self.target.host, port)?;
+        let redirect = filters.redirect(&self.rule.spec, self.request, self.target.host, port, &self.meter());
+        let (status, location) = match redirect {
+            Ok(found) => found?,
+            Err(error) => return Some(bad_request(self.request.parts, error.into())),
+        };
         let method = self.request.parts.method.as_str();
         Some(redirection(self.rule.spec.filters.status_for(method, status), location))
     }
@@ -501,7 +521,12 @@ fn too_many_requests(exceeded: Exceeded, version: Version) -> Response<ServerBod
 }
 
 fn bad_request(request: &Parts, error: TargetError) -> Response<ServerBody> {
-    let mut response = text(StatusCode::BAD_REQUEST, &error.to_string());
+    let status = if error == TargetError::Work(WorkError::Share) {
+        StatusCode::SERVICE_UNAVAILABLE
+    } else {
+        StatusCode::BAD_REQUEST
+    };
+    let mut response = text(status, &error.to_string());
     // The rest of the connection cannot be trusted either.
     if request.version != Version::HTTP_2 {
         response

@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use gantry_model::assignment::RouteAssignment;
 use gantry_model::resource::Attachment;
-use gantry_model::spec::{IngressRule, Matcher, PlainRequest, Precedence, ValueMatch};
+use gantry_model::spec::{IngressRule, Matcher, PlainRequest, Precedence, StepBudget, ValueMatch};
 use gantry_model::{Name, ServiceId, Timestamp, url_path};
 
 use crate::scope::{GatewayListener, Scope};
 use crate::snapshot::SnapshotDelta;
 use crate::table::Table;
+use crate::work::Work;
 
 const HOST_PATTERNS: &[&str] = &[
     "*",
@@ -193,10 +194,11 @@ fn check_request(choices: &mut Choices<'_>, table: &Table, routes: &Routes) -> b
     };
     let expected = search(routes, attachment.as_ref(), &request);
     let found = table
-        .find(&scope, &request)
+        .find(&scope, &request, &Work::default())
+        .expect("within the budget")
         .map(|rule| (rule.precedence.clone(), &rule.spec));
     assert_eq!(found, expected, "{request:?}");
-    let (Ok(Some(_)), Some((precedence, rule))) = (table.route(&scope, &request), found) else {
+    let (Ok(Some(_)), Some((precedence, rule))) = (table.route(&scope, &request, &Work::default()), found) else {
         return false;
     };
     request.path = read_leniently(&path);
@@ -221,11 +223,11 @@ fn search<'a>(
         if listener.map_or(route.attachments.is_empty(), |listener| {
             route.attachments.contains(listener)
         }) {
-            let rules = route
-                .rules
-                .iter()
-                .enumerate()
-                .filter(|(index, _)| matchers[*index].matches(request));
+            let rules = route.rules.iter().enumerate().filter(|(index, _)| {
+                matchers[*index]
+                    .matches(request, &StepBudget::default())
+                    .expect("within the budget")
+            });
             matching.extend(rules.map(|(index, rule)| (rule.precedence(route.source(), index), rule)));
         }
     }

@@ -6,7 +6,7 @@ use std::error::Error;
 use std::sync::{Arc, OnceLock};
 
 use gantry_model::object::DataRecord;
-use gantry_model::spec::{HttpRequest, IngressRule, Matcher, Precedence, Protections, RegexError};
+use gantry_model::spec::{HttpRequest, IngressRule, Matcher, Precedence, Protections, RegexError, WorkError};
 use hyper::StatusCode;
 
 use crate::backend_tls::BackendTlsError;
@@ -17,6 +17,7 @@ use crate::edits::HeaderError;
 use crate::filters::{FilterError, Filters};
 use crate::protection::{Basic, BasicSettingsError};
 use crate::snapshot::IngressSnapshot;
+use crate::work::Work;
 
 /// Why a rule is not served.
 #[derive(Debug, thiserror::Error)]
@@ -49,6 +50,8 @@ pub(crate) struct Rule {
     pub(crate) refusal: Option<StatusCode>,
     /// Whether the node had no room for its regular expressions.
     pub(crate) lacks_room: bool,
+    /// The most that it adds to the heads of a request and its response, in bytes.
+    pub(crate) header_bytes: u64,
     /// Why the rule could not be compiled.
     error: Option<Box<RuleError>>,
     pub(crate) backends: Backends,
@@ -102,6 +105,7 @@ impl Rule {
             precedence: spec.precedence(setting.source.clone(), index),
             refusal: refusal.map(|status| StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)),
             lacks_room: false,
+            header_bytes: header_bytes(spec, filters.as_ref(), &backends),
             error,
             backends: Backends::new(backends, &setting.source, previous.map(|previous| &previous.backends)),
             filters: filters.map(Box::new),
@@ -120,6 +124,7 @@ impl Rule {
             precedence: spec.precedence(setting.source.clone(), index),
             refusal: Some(StatusCode::SERVICE_UNAVAILABLE),
             lacks_room: true,
+            header_bytes: 0,
             error: Some(Box::new(RuleError::NoRoom)),
             backends: Backends::new(Vec::new(), &setting.source, None),
             filters: None,
@@ -158,8 +163,11 @@ impl Rule {
     }
 
     /// Returns whether a request for one of the rule's hosts matches.
-    pub(crate) fn matches(&self, request: &impl HttpRequest) -> bool {
-        self.matcher.as_ref().is_none_or(|matcher| matcher.matches(request))
+    pub(crate) fn matches(&self, request: &impl HttpRequest, work: &Work<'_>) -> Result<bool, WorkError> {
+        match &self.matcher {
+            Some(matcher) => matcher.matches(request, &work.meter(&self.setting.source.namespace)),
+            None => Ok(true),
+        }
     }
 
     /// Returns whether every client that `other` admits is also admitted by this rule.
@@ -206,6 +214,19 @@ impl Authentication {
             service => Ok(Some(Box::new(Self { basic, service }))),
         }
     }
+}
+
+fn header_bytes(spec: &IngressRule, filters: Option<&Filters>, backends: &[Backend]) -> u64 {
+    let own = filters.map_or(0, |filters| {
+        filters.request_headers.bytes() + filters.response_headers.bytes()
+    });
+    let of_backends = backends
+        .iter()
+        .map(|backend| backend.request_headers.bytes() + backend.response_headers.bytes());
+    let cors = spec.filters.cors.iter();
+    let lists = cors.flat_map(|cors| [&cors.methods, &cors.headers, &cors.exposed_headers]);
+    let of_cors: usize = lists.flatten().map(String::len).sum();
+    (own + of_backends.max().unwrap_or(0) + of_cors) as u64
 }
 
 fn keep_error<T>(result: Result<T, impl Into<RuleError>>, error: &mut Option<Box<RuleError>>) -> Option<T> {

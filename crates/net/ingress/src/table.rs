@@ -9,6 +9,7 @@ use gantry_model::assignment::{FrontendAssignment, RouteAssignment};
 use gantry_model::resource::Attachment;
 use gantry_model::spec::{
     Conditions, HostPattern, HttpRequest, IngressRule, PathPattern, PlainRequest, Precedence, Protocol, RuleSource,
+    WorkError,
 };
 use gantry_model::{ServiceId, url_path};
 use imbl::{OrdMap, OrdSet, Vector};
@@ -22,6 +23,7 @@ use crate::scope::Scope;
 use crate::snapshot::{IngressSnapshot, SnapshotDelta};
 use crate::stats::{ResponseCounts, RouteReport};
 use crate::target::{TargetError, WithPath};
+use crate::work::Work;
 
 /// Path prefix of ACME HTTP-01 challenges (RFC 8555, 8.3).
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
@@ -285,10 +287,18 @@ impl Table {
     }
 
     /// Returns the rule for a request. The default rules come first.
-    pub(crate) fn find(&self, scope: &Scope, request: &impl HttpRequest) -> Option<&Arc<Rule>> {
-        let default = scope.is_default.then_some(&self.default.requests);
-        let found = default.and_then(|index| index.find(request, |_| true));
-        found.or_else(|| self.find_attached(scope, request, |rules| &rules.requests))
+    pub(crate) fn find(
+        &self,
+        scope: &Scope,
+        request: &impl HttpRequest,
+        work: &Work<'_>,
+    ) -> Result<Option<&Arc<Rule>>, WorkError> {
+        if scope.is_default
+            && let Some(rule) = self.default.requests.find(request, work, |_| true)?
+        {
+            return Ok(Some(rule));
+        }
+        self.find_attached(scope, request, work, |rules| &rules.requests)
     }
 
     /// Returns the rule for a connection, whose server name may be empty. A default rule never gets one that a listener has answered,
@@ -299,9 +309,14 @@ impl Table {
             ..PlainRequest::default()
         };
         if scope.is_default && scope.listener.is_none() {
-            return self.default.streams.find(&connection, |_| true);
+            return self
+                .default
+                .streams
+                .find(&connection, &Work::default(), |_| true)
+                .ok()?;
         }
-        self.find_attached(scope, &connection, |rules| &rules.streams)
+        self.find_attached(scope, &connection, &Work::default(), |rules| &rules.streams)
+            .ok()?
     }
 
     /// Where the default rules apply too, only their namespace can serve more of a host that they name.
@@ -309,8 +324,9 @@ impl Table {
         &self,
         scope: &Scope,
         request: &impl HttpRequest,
+        work: &Work<'_>,
         index_of: fn(&ListenerRules) -> &Arc<Index>,
-    ) -> Option<&Arc<Rule>> {
+    ) -> Result<Option<&Arc<Rule>>, WorkError> {
         let is_eligible = |rule: &Rule| {
             let is_owner = |index: &Index| {
                 index
@@ -319,17 +335,25 @@ impl Table {
             };
             !scope.is_default || (is_owner(&self.default.requests) && is_owner(&self.default.streams))
         };
-        let rules = self.attached.get(&scope.listener.as_ref()?.attachment)?;
-        index_of(rules).find(request, is_eligible)
+        let rules = scope
+            .listener
+            .as_ref()
+            .and_then(|listener| self.attached.get(&listener.attachment));
+        rules.map_or(Ok(None), |rules| index_of(rules).find(request, work, is_eligible))
     }
 
     /// Like [`Self::find`], but fails if the replica could read the path as one that another rule protects.
-    pub(crate) fn route(&self, scope: &Scope, request: &impl HttpRequest) -> Result<Option<&Arc<Rule>>, TargetError> {
-        let Some(rule) = self.find(scope, request) else {
+    pub(crate) fn route(
+        &self,
+        scope: &Scope,
+        request: &impl HttpRequest,
+        work: &Work<'_>,
+    ) -> Result<Option<&Arc<Rule>>, TargetError> {
+        let Some(rule) = self.find(scope, request, work)? else {
             return Ok(None);
         };
         for path in &url_path::readings(request.path()) {
-            let other = self.find(scope, &WithPath { request, path });
+            let other = self.find(scope, &WithPath { request, path }, work)?;
             if other.is_some_and(|other| !Arc::ptr_eq(other, rule) && !other.admits_clients_of(rule)) {
                 return Err(TargetError::Protected);
             }
@@ -344,7 +368,9 @@ impl Table {
             is_default: true,
             ..Scope::default()
         };
-        self.find(&scope, request).map(|rule| &rule.precedence)
+        self.find(&scope, request, &Work::default())
+            .ok()?
+            .map(|rule| &rule.precedence)
     }
 
     /// Returns the `NAMESPACE/NAME` under which a backend is counted and logged: that of its frontend, also behind an alias.

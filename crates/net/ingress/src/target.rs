@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::net::Ipv6Addr;
 
-use gantry_model::spec::{HOST_LENGTH_MAX, HttpRequest};
+use gantry_model::spec::{HOST_LENGTH_MAX, HttpRequest, WorkError};
 use gantry_model::url_path::{self, PathError};
 use hyper::header::{HOST, HeaderValue};
 use hyper::http::request::Parts;
@@ -23,6 +23,8 @@ pub(crate) enum TargetError {
     Path(#[from] PathError),
     #[error("path can be read as that of a protected route")]
     Protected,
+    #[error(transparent)]
+    Work(#[from] WorkError),
 }
 
 /// A request with its normalized host and path.

@@ -10,6 +10,7 @@ use crate::context::Shared;
 use crate::external_client::ExternalClient;
 use crate::routing::Routing;
 use crate::slots::Slots;
+use crate::work::Shares;
 
 /// The state of one worker thread.
 pub(crate) struct Worker {
@@ -20,6 +21,7 @@ pub(crate) struct Worker {
     /// Cancelled to shut connections down gracefully.
     pub(crate) closing: CancellationToken,
     pub(crate) slots: Rc<Slots>,
+    pub(crate) shares: Shares,
     /// Maximum sessions of each UDP listener.
     pub(crate) udp_sessions_max: Cell<usize>,
 }
@@ -27,18 +29,21 @@ pub(crate) struct Worker {
 impl Worker {
     pub(crate) fn new(common: Arc<Shared>, workers: usize) -> Self {
         let env = Arc::clone(&common.env);
+        let clock: Rc<dyn Fn() -> u64> = Rc::new(move || env.monotonic_us());
         Self {
             slots: Rc::new(Slots::new(Arc::clone(&common), workers)),
             common,
             routing: Routing::default(),
             external: ExternalClient::default(),
-            clock: Rc::new(move || env.monotonic_us()),
+            shares: Shares::new(Rc::clone(&clock)),
+            clock,
             closing: CancellationToken::new(),
             udp_sessions_max: Cell::new(0),
         }
     }
 
     pub(crate) fn sweep(&self) {
+        self.shares.sweep();
         self.routing.sweep((self.clock)(), self.common.limits.idle_timeout);
     }
 }

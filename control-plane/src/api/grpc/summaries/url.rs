@@ -4,12 +4,16 @@
 //! affect it only where they take a request from one of those.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::net::IpAddr;
 
 use gantry_kube_translate::gateway::{listener_failure, unattached_routes};
 use gantry_leader::dispatch::{Overlaps, is_ingress_unserved, listeners, service_rules};
 use gantry_model::resource::{Attachment, Kind, Listener, ListenerProtocol};
-use gantry_model::spec::{HostPattern, IngressRule, Mismatch, PlainRequest, Precedence, Protocol, Scheme};
+use gantry_model::spec::{
+    HostPattern, IngressRule, Meter, Mismatch, PlainRequest, Precedence, Protocol, REQUEST_STEPS_MAX, Scheme,
+    StepBudget, WorkError,
+};
 use gantry_model::{ApiError, ErrorCode, Name, url_path};
 use gantry_proto::api::SummaryCondition::{Failed, Inactive};
 use gantry_proto::api::{RuleVerdict, UrlExplanation, UrlRequest};
@@ -26,6 +30,10 @@ const URL_BYTES_MAX: usize = 8 << 10;
 const HEADERS_MAX: usize = 100;
 /// The number of other rules that are listed.
 const OTHERS_MAX: usize = 20;
+/// Maximum steps of a search. It passes over the rules several times, and without the index of the ingress.
+const STEPS_MAX: u64 = 4 * REQUEST_STEPS_MAX;
+/// Compiling an expression counts as one step for this many of its bytes, which allows two passes over a namespace's 64 MiB.
+const COMPILED_BYTES_PER_STEP: u64 = 4;
 
 /// A rule for the host of the request.
 struct Candidate<'a> {
@@ -65,7 +73,7 @@ pub fn explain(reader: &Reader<'_>, request: &UrlRequest) -> Result<UrlExplanati
     let is_readable = |candidate: &&Candidate<'_>| readable.contains(candidate.owner.namespace.as_str());
     let mut own = candidates.iter().filter(is_readable);
     let has_own_match = own.any(|candidate| search.rejection(candidate, &visit.request).is_none());
-    let winner = search.winner(&visit.request).filter(|_| has_own_match);
+    let winner = has_own_match.then(|| search.winner(&visit.request)).flatten();
     let is_other = |other: &&Candidate<'_>| winner.is_none_or(|winner| winner.precedence != other.precedence);
     let others: Vec<&Candidate<'_>> = candidates.iter().filter(is_readable).filter(is_other).collect();
     explanation.others_total = count(others.len());
@@ -103,6 +111,11 @@ pub fn explain(reader: &Reader<'_>, request: &UrlRequest) -> Result<UrlExplanati
             status
         }
     };
+    if let Some(error) = search.failure.get() {
+        explanation.matched = None;
+        explanation.steps.clear();
+        status = Status::new(Failed, "not explained", error.to_string());
+    }
     if is_ingress_unserved(state) {
         status = Status::new(Failed, "unserved", "no ready node runs the ingress");
         explanation.hint = "run `gantry node update NODE --label-add gantry.ingress=true`".to_string();
@@ -361,6 +374,9 @@ struct Search<'a> {
     owners: Vec<&'a Name>,
     /// Whether the default HTTPS listener passes the connection through.
     is_passed_through: bool,
+    budget: StepBudget,
+    /// Set once a rule could not be evaluated, which voids the result.
+    failure: Cell<Option<WorkError>>,
 }
 
 impl<'a> Search<'a> {
@@ -378,6 +394,8 @@ impl<'a> Search<'a> {
             entrance,
             visit,
             candidates,
+            budget: StepBudget::new(STEPS_MAX),
+            failure: Cell::new(None),
             owners: naming.map(|candidate| candidate.owner.namespace).collect(),
             is_passed_through: visit.scheme == Some(Scheme::Https)
                 && responder.is_some_and(|candidate| candidate.rule.is_stream),
@@ -437,11 +455,25 @@ impl<'a> Search<'a> {
             (true, true) => None,
             (true, false) => Some("it routes connections, not requests".to_string()),
             (false, true) => Some("the connection is forwarded without reading its requests".to_string()),
-            (false, false) => match candidate.rule.matcher() {
-                Ok(matcher) => matcher.mismatch(request).map(|mismatch| candidate.describe(&mismatch)),
-                Err(error) => Some(error.to_string()),
-            },
+            (false, false) => self.mismatch(candidate, request).unwrap_or_else(|error| {
+                self.failure.set(Some(error));
+                Some(error.to_string())
+            }),
         }
+    }
+
+    fn mismatch(&self, candidate: &Candidate<'_>, request: &PlainRequest) -> Result<Option<String>, WorkError> {
+        if let Some(error) = self.failure.get() {
+            return Err(error);
+        }
+        let matcher = match candidate.rule.matcher() {
+            Ok(matcher) => matcher,
+            Err(error) => return Ok(Some(error.to_string())),
+        };
+        let bytes: u64 = matcher.expressions().map(|expression| expression.size().0).sum();
+        self.budget.run(bytes / COMPILED_BYTES_PER_STEP, || ())?;
+        let mismatch = matcher.mismatch(request, &self.budget)?;
+        Ok(mismatch.map(|mismatch| candidate.describe(&mismatch)))
     }
 
     fn without_rule(&self, readable: &Namespaces) -> Status<'static> {

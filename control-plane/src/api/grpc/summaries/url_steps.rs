@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use gantry_leader::dispatch::{EndpointStatus, PortFault};
 use gantry_model::plural;
 use gantry_model::spec::{
-    HeaderChanges, HttpRequest, IngressRule, PathRewrite, PlainRequest, Protocol, Scheme, UpstreamProtocol,
-    WeightedBackend,
+    HeaderChanges, HttpRequest, IngressRule, PathRewrite, PlainRequest, Protocol, REQUEST_STEPS_MAX, Scheme,
+    StepBudget, UpstreamProtocol, WeightedBackend, WorkError,
 };
 use gantry_proto::api::SummaryCondition::{Degraded, Failed, Healthy};
 use gantry_state::{Claimant, State};
@@ -68,6 +68,7 @@ pub struct Handling<'a> {
     owner: Claimant<'a>,
     rule: &'a IngressRule,
     visit: &'a Visit,
+    budget: StepBudget,
     pub steps: Vec<String>,
 }
 
@@ -78,6 +79,7 @@ impl<'a> Handling<'a> {
             owner,
             rule,
             visit,
+            budget: StepBudget::new(REQUEST_STEPS_MAX),
             steps: Vec::new(),
         }
     }
@@ -114,11 +116,18 @@ impl<'a> Handling<'a> {
             }
         }
         self.authenticate();
-        if let Some((status, location)) = self.redirect() {
-            return redirected(filters.status_for(&request.method, status), &location);
+        self.serve()
+            .unwrap_or_else(|error| Status::new(Failed, "rejected", format!("status 400: {error}")))
+    }
+
+    /// Redirects or forwards a request that the protections have admitted.
+    fn serve(&mut self) -> Result<Status<'static>, WorkError> {
+        if let Some((status, location)) = self.redirect()? {
+            let status = self.rule.filters.status_for(&self.visit.request.method, status);
+            return Ok(redirected(status, &location));
         }
-        self.change();
-        self.forward()
+        self.change()?;
+        Ok(self.forward())
     }
 
     fn admit(&mut self) {
@@ -165,29 +174,37 @@ impl<'a> Handling<'a> {
     }
 
     /// Returns the status and the location if the request is redirected.
-    fn redirect(&self) -> Option<(u16, String)> {
+    fn redirect(&self) -> Result<Option<(u16, String)>, WorkError> {
         let rule = self.owner.public_rule(self.rule);
         let filters = &rule.filters;
-        let scheme = self.visit.scheme?;
+        let Some(scheme) = self.visit.scheme else {
+            return Ok(None);
+        };
         let url = self.visit.url(scheme);
-        let mut by_url = filters.url_redirects.iter();
-        let found = by_url.find_map(|redirect| Some((redirect.status, redirect.apply(&redirect.regex().ok()?, &url)?)));
-        found.or_else(|| {
-            let redirect = filters.redirect.as_ref()?;
-            let origin = redirect.origin(scheme, &self.visit.request.host, self.visit.port);
-            Some((redirect.status, origin + &self.rewritten(redirect.path.as_ref())))
-        })
+        for redirect in &filters.url_redirects {
+            if let Ok(regex) = redirect.regex()
+                && let Some(location) = redirect.apply(&regex, &url, &self.budget)?
+            {
+                return Ok(Some((redirect.status, location)));
+            }
+        }
+        let Some(redirect) = &filters.redirect else {
+            return Ok(None);
+        };
+        let origin = redirect.origin(scheme, &self.visit.request.host, self.visit.port);
+        let target = self.rewritten(redirect.path.as_ref())?;
+        Ok(Some((redirect.status, origin + &target)))
     }
 
     /// Returns the path and query after a rewrite.
-    fn rewritten(&self, rewrite: Option<&PathRewrite>) -> String {
+    fn rewritten(&self, rewrite: Option<&PathRewrite>) -> Result<String, WorkError> {
         let path = self.visit.request.path.as_str();
         let regex = rewrite.and_then(|rewrite| rewrite.regex().ok()?);
-        let rewritten = rewrite.map(|rewrite| rewrite.apply(regex.as_ref(), &self.rule.path, path));
-        self.visit.with_query(rewritten.as_deref().unwrap_or(path))
+        let rewritten = rewrite.map(|rewrite| rewrite.apply(regex.as_ref(), &self.rule.path, path, &self.budget));
+        Ok(self.visit.with_query(rewritten.transpose()?.as_deref().unwrap_or(path)))
     }
 
-    fn change(&mut self) {
+    fn change(&mut self) -> Result<(), WorkError> {
         let rule = self.rule;
         let filters = &rule.filters;
         self.steps
@@ -197,7 +214,7 @@ impl<'a> Handling<'a> {
             .extend(host.map(|host| format!("rewrites the host to {host}")));
         if let Some(rewrite) = &self.owner.public_rule(rule).filters.rewrite_path {
             self.steps
-                .push(format!("rewrites the path to {}", self.rewritten(Some(rewrite))));
+                .push(format!("rewrites the path to {}", self.rewritten(Some(rewrite))?));
         }
         if filters.forwards_prefix {
             self.steps
@@ -214,6 +231,7 @@ impl<'a> Handling<'a> {
         let cookie = rule.sticky.as_ref().map(|cookie| &cookie.name);
         self.steps
             .extend(cookie.map(|name| format!("keeps a client on one replica with the cookie {name}")));
+        Ok(())
     }
 
     fn forward(&mut self) -> Status<'static> {

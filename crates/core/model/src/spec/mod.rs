@@ -63,10 +63,11 @@ pub use image_pull::{ImagePullSpec, PullOptions, PullPolicy};
 pub use ingress::{
     ACME_DIRECTORY, Acme, AcmeDns, BACKEND_WEIGHT_MAX, BackendRef, BackendTls, BackendTrust, BasicAuth, Conditions,
     Cors, Expression, Filters, FixedResponse, ForwardAuth, HOST_LENGTH_MAX, HeaderChanges, HostPattern, HttpRequest,
-    INGRESS_RETRIES, INGRESS_RETRIES_MAX, INGRESS_TIMEOUT, IngressRule, IngressTls, Matcher, Mirror, Mismatch,
-    PathPattern, PathRewrite, PatternError, PlainRequest, Precedence, Protections, REDIRECT_STATUSES, RateLimit,
-    Redirect, RegexError, RegexScope, ResolvedBackend, RuleSource, Scheme, SecretRef, StickyCookie, SubjectAltName,
-    UpstreamProtocol, UrlRedirect, ValueMatch, WeightedBackend, compile_regex,
+    INGRESS_RETRIES, INGRESS_RETRIES_MAX, INGRESS_TIMEOUT, IngressRule, IngressTls, Matcher, Meter, Mirror, Mismatch,
+    PathPattern, PathRewrite, PatternError, PlainRequest, Precedence, Protections, REDIRECT_STATUSES,
+    REQUEST_STEPS_MAX, RateLimit, Redirect, RegexError, RegexScope, ResolvedBackend, RuleSource, Scheme, SecretRef,
+    StepBudget, StickyCookie, SubjectAltName, UpstreamProtocol, UrlRedirect, ValueMatch, WeightedBackend, WorkError,
+    compile_regex,
 };
 pub use job::{
     CONDITION_DISRUPTED, ConditionPattern, FailureEffect, FailureRule, IndexRange, JobSpec, OneOff, SuccessRule,

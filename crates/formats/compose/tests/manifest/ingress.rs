@@ -1,7 +1,7 @@
 //! Ingress rules from `x-gantry: {ingress: …}` and from Traefik labels.
 
 use gantry_model::DurationMs;
-use gantry_model::spec::{IngressRule, Scheme, UpstreamProtocol};
+use gantry_model::spec::{IngressRule, Scheme, StepBudget, UpstreamProtocol};
 
 use super::common::{line, load_texts};
 
@@ -89,7 +89,12 @@ fn conditions_filters_and_protections_are_read() {
     let filters = &rule.filters;
     let rewrite = filters.rewrite_path.as_ref().expect("a rewrite");
     let regex = rewrite.regex().expect("a valid expression");
-    assert_eq!(rewrite.apply(regex.as_ref(), &rule.path, "/app/x"), "/x");
+    assert_eq!(
+        rewrite
+            .apply(regex.as_ref(), &rule.path, "/app/x", &StepBudget::default())
+            .expect("within the budget"),
+        "/x"
+    );
     assert_eq!(
         filters.request_headers.set,
         [("x-tier".to_string(), "gold".to_string())]
@@ -297,7 +302,12 @@ fn traefik_middlewares_become_protections_and_filters() {
     );
     let rewrite = rule.filters.rewrite_path.as_ref().expect("a rewrite");
     let regex = rewrite.regex().expect("a valid expression");
-    assert_eq!(rewrite.apply(regex.as_ref(), &rule.path, "/api/users"), "/v1/users");
+    assert_eq!(
+        rewrite
+            .apply(regex.as_ref(), &rule.path, "/api/users", &StepBudget::default())
+            .expect("within the budget"),
+        "/v1/users"
+    );
     assert_eq!(rule.filters.hsts.as_deref(), Some("max-age=60"));
     assert!(rule.filters.forwards_prefix);
     assert_eq!(rule.body_max.map(|size| size.0), Some(1000));

@@ -3,7 +3,7 @@
 use gantry_auth::{GROUP_AUTHENTICATED, Principal};
 use gantry_kube_objects::Status;
 use gantry_model::resource::{Kind, ResourceKey, Spec};
-use gantry_model::spec::{BackendTrust, IngressRule, PlainRequest, UpstreamProtocol};
+use gantry_model::spec::{BackendTrust, IngressRule, PlainRequest, StepBudget, UpstreamProtocol};
 use gantry_model::{ByteSize, DurationMs};
 use serde_json::{Map, Value, json};
 
@@ -55,16 +55,30 @@ fn outcome(cluster: &Cluster, url: &str, headers: &[(&str, &str)]) -> String {
         ..PlainRequest::default()
     };
     let mut rules = rules(cluster).into_iter();
-    let Some(rule) = rules.find(|rule| rule.matcher().expect("valid rule").matches(&request)) else {
+    let Some(rule) = rules.find(|rule| {
+        rule.matcher()
+            .expect("valid rule")
+            .matches(&request, &StepBudget::default())
+            .expect("within the budget")
+    }) else {
         return "404".to_string();
     };
     if let Some(redirect) = rule.filters.url_redirects.first() {
-        let location = redirect.apply(&redirect.regex().expect("valid pattern"), &format!("http://{url}"));
+        let location = redirect
+            .apply(
+                &redirect.regex().expect("valid pattern"),
+                &format!("http://{url}"),
+                &StepBudget::default(),
+            )
+            .expect("within the budget");
         return format!("{} {}", redirect.status, location.expect("it matches"));
     }
     let rewritten = rule.filters.rewrite_path.as_ref().map(|rewrite| {
         let regex = rewrite.regex().expect("valid pattern");
-        rewrite.apply(regex.as_ref(), &rule.path, path).into_owned()
+        rewrite
+            .apply(regex.as_ref(), &rule.path, path, &StepBudget::default())
+            .expect("within the budget")
+            .into_owned()
     });
     let backends = rule.backends.iter().map(|backend| match &backend.target {
         Some(target) => format!("{target}*{}", backend.weight),

@@ -484,3 +484,31 @@ fn changing_routes_and_their_frontends_under_load_drops_no_request() {
         is_done.store(true, SeqCst);
     });
 }
+
+#[test]
+fn a_replacement_cannot_multiply_a_long_path() {
+    let fixture = Fixture::new();
+    let mut tripled = fixture.rule("/", 1);
+    tripled.filters.rewrite_path = Some(PathRewrite::Regex {
+        pattern: "^(.*)".to_string(),
+        replacement: "${1}".repeat(3),
+    });
+    fixture.apply(vec![tripled]);
+    assert_eq!(fixture.send("GET /a", "").status, 200);
+    assert!(fixture.received().starts_with("GET /a/a/a "));
+    assert_eq!(fixture.send(&format!("GET /{}", "a".repeat(5000)), "").status, 400);
+}
+
+#[test]
+fn a_request_beyond_its_steps_does_not_reach_the_next_rule() {
+    let fixture = Fixture::new();
+    let mut rules = vec![fixture.rule("/", 1), fixture.rule("~/id/[0-9]{800}", 2)];
+    // Each expression is charged about two thirds of the steps, although it fails at the first letter.
+    let long = format!("GET /id/{}", "a".repeat(8000));
+    fixture.apply(rules.clone());
+    assert_eq!(fixture.send(&long, "").status, 200);
+    rules.push(fixture.rule("~/id/[0-8]{800}", 2));
+    fixture.apply(rules);
+    assert_eq!(fixture.send(&long, "").status, 400);
+    assert_eq!(fixture.send("GET /id/a", "").status, 200);
+}

@@ -5,12 +5,13 @@
 
 use std::sync::{Arc, Mutex};
 
-use regex_automata::Input;
 use regex_automata::meta::{BuildError, Cache, Regex};
-use regex_automata::nfa::thompson::WhichCaptures;
+use regex_automata::nfa::thompson::{NFA, State, WhichCaptures};
 use regex_automata::util::captures::Captures;
-use regex_automata::util::syntax;
+use regex_automata::util::{interpolate, syntax};
+use regex_automata::{Input, PatternID};
 
+use super::work::{GROWTH_BYTES_MAX, Meter, WorkError};
 use crate::ByteSize;
 
 /// Maximum size of each automaton of an expression, in bytes.
@@ -21,6 +22,8 @@ const CACHE_BYTES_MIN: usize = 16 << 10;
 const OVERHEAD_BYTES: usize = 6 << 10;
 /// Maximum number of groups of an expression for a replacement. A search takes memory for each of them in each state.
 const GROUPS_MAX: usize = 64;
+/// The number of groups whose positions are copied in about the time of a step.
+const GROUPS_PER_STEP: usize = 16;
 
 /// What is wrong with a regular expression.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -66,6 +69,8 @@ struct Compiled {
     /// One for all threads, so that the size does not depend on their number. No thread waits for it.
     cache: Mutex<Option<Box<Cache>>>,
     cache_bytes_max: usize,
+    /// The worst case of a search, in which all states are active.
+    steps_per_byte: u64,
 }
 
 /// Compiles a regular expression that matches bytes; classes such as `\w` contain only ASCII.
@@ -88,7 +93,9 @@ pub fn compile_regex(text: &str, scope: RegexScope) -> Result<Expression, RegexE
     if regex.captures_len() > GROUPS_MAX + 1 {
         return Err(invalid(RegexErrorKind::TooManyGroups));
     }
+    let states = count_states(&source, scope).map_err(invalid)?;
     Ok(Expression(Arc::new(Compiled {
+        steps_per_byte: (states * (1 + regex.captures_len() / GROUPS_PER_STEP)) as u64,
         text: text.to_string(),
         regex,
         cache: Mutex::default(),
@@ -97,18 +104,40 @@ pub fn compile_regex(text: &str, scope: RegexScope) -> Result<Expression, RegexE
     })))
 }
 
-fn build(source: &str, scope: RegexScope, dfa_bytes: usize) -> Result<Regex, RegexErrorKind> {
-    let syntax = syntax::Config::new()
+fn syntax_for(scope: RegexScope) -> syntax::Config {
+    syntax::Config::new()
         .unicode(false)
         .utf8(false)
-        .case_insensitive(scope == RegexScope::StartIgnoringCase);
-    let captures = match scope {
+        .case_insensitive(scope == RegexScope::StartIgnoringCase)
+}
+
+const fn captures_for(scope: RegexScope) -> WhichCaptures {
+    match scope {
         RegexScope::Anywhere => WhichCaptures::All,
         RegexScope::Whole | RegexScope::Start | RegexScope::StartIgnoringCase => WhichCaptures::Implicit,
-    };
+    }
+}
+
+/// Counts the states of an expression that [`build`] has accepted. A [`Regex`] does not expose its automaton.
+fn count_states(source: &str, scope: RegexScope) -> Result<usize, RegexErrorKind> {
+    let config = NFA::config().utf8(false).which_captures(captures_for(scope));
+    let built = NFA::compiler()
+        .syntax(syntax_for(scope))
+        .configure(config)
+        .build(source);
+    let automaton = built.map_err(|error| RegexErrorKind::Syntax(error.to_string()))?;
+    // An alternation is one state, but a search follows each of its branches.
+    let states = automaton.states().iter().map(|state| match state {
+        State::Union { alternates } => alternates.len(),
+        _ => 1,
+    });
+    Ok(states.sum())
+}
+
+fn build(source: &str, scope: RegexScope, dfa_bytes: usize) -> Result<Regex, RegexErrorKind> {
     let config = Regex::config()
         .utf8_empty(false)
-        .which_captures(captures)
+        .which_captures(captures_for(scope))
         .nfa_size_limit(Some(AUTOMATON_BYTES_MAX))
         .onepass(scope == RegexScope::Anywhere)
         .onepass_size_limit(Some(AUTOMATON_BYTES_MAX))
@@ -116,7 +145,10 @@ fn build(source: &str, scope: RegexScope, dfa_bytes: usize) -> Result<Regex, Reg
         .dfa(false)
         // Its stack is missing from the size that a cache reports.
         .backtrack(false);
-    let built = Regex::builder().syntax(syntax).configure(config).build(source);
+    let built = Regex::builder()
+        .syntax(syntax_for(scope))
+        .configure(config)
+        .build(source);
     built.map_err(|error| cause(&error))
 }
 
@@ -148,28 +180,59 @@ impl Expression {
     }
 
     /// Returns whether the expression matches.
-    #[must_use]
-    pub fn is_match(&self, text: &[u8]) -> bool {
+    ///
+    /// # Errors
+    /// Fails if `meter` refuses the work.
+    pub fn is_match(&self, text: &[u8], meter: &impl Meter) -> Result<bool, WorkError> {
         let input = Input::new(text).earliest(true);
-        self.with_cache(|cache| self.0.regex.search_half_with(cache, &input).is_some())
+        meter.run(self.steps(text.len()), || {
+            self.with_cache(|cache| self.0.regex.search_half_with(cache, &input).is_some())
+        })
     }
 
     /// Returns what a group of the first match has captured.
-    #[must_use]
-    pub fn group<'a>(&self, text: &'a str, index: usize) -> Option<&'a [u8]> {
-        text.as_bytes().get(self.captures(text).get_group(index)?.range())
+    ///
+    /// # Errors
+    /// Fails if `meter` refuses the work.
+    pub fn group<'a>(&self, text: &'a str, index: usize, meter: &impl Meter) -> Result<Option<&'a [u8]>, WorkError> {
+        let groups = meter.run(self.steps(text.len()), || self.captures(text))?;
+        Ok(groups.get_group(index).map(|span| &text.as_bytes()[span.range()]))
     }
 
     /// Replaces the first match, or returns `None` if there is none. In `replacement`, `${1}` is the first group.
-    #[must_use]
-    pub fn replace(&self, text: &str, replacement: &str) -> Option<String> {
-        let groups = self.captures(text);
-        let found = groups.get_match()?;
+    ///
+    /// # Errors
+    /// Fails if `meter` refuses the work, or the text would grow by more than 8 KiB.
+    pub fn replace(&self, text: &str, replacement: &str, meter: &impl Meter) -> Result<Option<String>, WorkError> {
+        let groups = meter.run(self.steps(text.len()), || self.captures(text))?;
+        let Some(found) = groups.get_match() else {
+            return Ok(None);
+        };
         let text = text.as_bytes();
+        let bytes_max = text.len() + GROWTH_BYTES_MAX;
         let mut replaced = text[..found.start()].to_vec();
-        groups.interpolate_bytes_into(text, replacement.as_bytes(), &mut replaced);
+        interpolate::bytes(
+            replacement.as_bytes(),
+            |index, output| {
+                if output.len() <= bytes_max
+                    && let Some(span) = groups.get_group(index)
+                {
+                    output.extend_from_slice(&text[span.range()]);
+                }
+            },
+            |name| groups.group_info().to_index(PatternID::ZERO, name),
+            &mut replaced,
+        );
         replaced.extend_from_slice(&text[found.end()..]);
-        Some(String::from_utf8_lossy(&replaced).into_owned())
+        let replaced = String::from_utf8_lossy(&replaced);
+        if replaced.len() > bytes_max {
+            return Err(WorkError::Growth);
+        }
+        Ok(Some(replaced.into_owned()))
+    }
+
+    fn steps(&self, text_bytes: usize) -> u64 {
+        self.0.steps_per_byte * (text_bytes as u64 + 1)
     }
 
     fn captures(&self, text: &str) -> Captures {
@@ -195,6 +258,7 @@ impl Expression {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::spec::StepBudget;
 
     fn compiled(text: &str, scope: RegexScope) -> Expression {
         compile_regex(text, scope).expect("valid expression")
@@ -209,7 +273,8 @@ mod tests {
         let error = compile_regex("(", RegexScope::Start).expect_err("invalid syntax");
         assert_eq!(error.to_string(), "invalid regular expression '(': unclosed group");
         let either = compiled("a|b", RegexScope::Whole);
-        assert!(either.is_match(b"b") && !either.is_match(b"ab"));
+        assert_eq!(either.is_match(b"b", &StepBudget::default()), Ok(true));
+        assert_eq!(either.is_match(b"ab", &StepBudget::default()), Ok(false));
     }
 
     #[test]
@@ -223,7 +288,10 @@ mod tests {
     fn a_cache_is_kept_only_within_the_size() {
         let is_kept = |text: &str, path: &str| {
             let expression = compiled(text, RegexScope::Anywhere);
-            assert!(expression.group(path, 1).is_some(), "{text}");
+            assert!(
+                expression.group(path, 1, &StepBudget::default()).unwrap().is_some(),
+                "{text}"
+            );
             expression.0.cache.lock().expect("not poisoned").is_some()
         };
         assert!(is_kept("^/app(/|$)(.*)", "/app/orders/17"));

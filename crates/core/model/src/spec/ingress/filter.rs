@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::backend::{HeaderChanges, Mirror};
 use super::expression::{Expression, RegexError, RegexScope, compile_regex};
 use super::pattern::PathPattern;
+use super::work::{Meter, WorkError};
 use crate::DurationMs;
 use crate::boxed_or_default::{is_default, static_default};
 
@@ -195,9 +196,11 @@ impl UrlRedirect {
     }
 
     /// Returns the location for a URL, or `None` if it does not match. `regex` is the result of [`Self::regex`].
-    #[must_use]
-    pub fn apply(&self, regex: &Expression, url: &str) -> Option<String> {
-        regex.replace(url, &self.location)
+    ///
+    /// # Errors
+    /// Fails if `meter` refuses the work, or the text would grow by more than 8 KiB.
+    pub fn apply(&self, regex: &Expression, url: &str, meter: &impl Meter) -> Result<Option<String>, WorkError> {
+        regex.replace(url, &self.location, meter)
     }
 }
 
@@ -231,8 +234,16 @@ impl PathRewrite {
     }
 
     /// Returns the new form of a path that has matched a pattern. It starts with `/`. `regex` is the result of [`Self::regex`].
-    #[must_use]
-    pub fn apply<'a>(&'a self, regex: Option<&Expression>, matched: &PathPattern, path: &'a str) -> Cow<'a, str> {
+    ///
+    /// # Errors
+    /// Fails if `meter` refuses the work, or the text would grow by more than 8 KiB.
+    pub fn apply<'a>(
+        &'a self,
+        regex: Option<&Expression>,
+        matched: &PathPattern,
+        path: &'a str,
+        meter: &impl Meter,
+    ) -> Result<Cow<'a, str>, WorkError> {
         let rewritten = match self {
             Self::Full(replacement) => Cow::Borrowed(replacement.as_str()),
             Self::Prefix(replacement) => {
@@ -246,14 +257,14 @@ impl PathRewrite {
                 }
             }
             Self::Regex { replacement, .. } => {
-                let replaced = regex.and_then(|regex| regex.replace(path, replacement));
-                replaced.map_or(Cow::Borrowed(path), Cow::Owned)
+                let replaced = regex.map(|regex| regex.replace(path, replacement, meter));
+                replaced.transpose()?.flatten().map_or(Cow::Borrowed(path), Cow::Owned)
             }
         };
         if rewritten.starts_with('/') {
-            rewritten
+            Ok(rewritten)
         } else {
-            Cow::Owned(format!("/{rewritten}"))
+            Ok(Cow::Owned(format!("/{rewritten}")))
         }
     }
 }
@@ -280,6 +291,7 @@ pub struct Cors {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::spec::StepBudget;
 
     #[test]
     fn paths_are_rewritten() {
@@ -302,7 +314,9 @@ mod tests {
             let compiled = rewrite.regex().expect("valid expression");
             let matched = matched.parse().expect("valid path");
             assert_eq!(
-                rewrite.apply(compiled.as_ref(), &matched, path),
+                rewrite
+                    .apply(compiled.as_ref(), &matched, path, &StepBudget::default())
+                    .unwrap(),
                 expected,
                 "{rewrite:?} {path}"
             );

@@ -10,8 +10,12 @@ use serde::{Deserialize, Serialize};
 
 use super::expression::{Expression, RegexError, RegexScope, compile_regex};
 use super::pattern::{HostPattern, PathPattern};
+use super::work::{Meter, WorkError};
 use crate::boxed_or_default::static_default;
 use crate::{BoxedOrDefault, Name, Timestamp};
+
+/// The steps for looking up a header or a query parameter, besides those for its bytes.
+const LOOKUP_STEPS: u64 = 4;
 
 /// What a request must have besides a host and path. The default accepts all requests.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -62,8 +66,11 @@ impl ValueMatch {
         self.is_regex.then(compile).transpose()
     }
 
-    fn accepts(&self, regex: Option<&Expression>, value: Option<&[u8]>) -> bool {
-        value.is_some_and(|value| regex.map_or_else(|| value == self.value.as_bytes(), |regex| regex.is_match(value)))
+    fn accepts(&self, regex: Option<&Expression>, value: Option<&[u8]>, meter: &impl Meter) -> Result<bool, WorkError> {
+        match (regex, value) {
+            (Some(regex), Some(value)) => regex.is_match(value, meter),
+            _ => Ok(value == Some(self.value.as_bytes())),
+        }
     }
 }
 
@@ -191,44 +198,60 @@ impl Matcher {
     }
 
     /// Returns whether the request matches.
-    pub fn matches(&self, request: &impl HttpRequest) -> bool {
-        self.mismatch(request).is_none()
+    ///
+    /// # Errors
+    /// Fails if `meter` refuses the work.
+    pub fn matches(&self, request: &impl HttpRequest, meter: &impl Meter) -> Result<bool, WorkError> {
+        Ok(self.mismatch(request, meter)?.is_none())
     }
 
     /// Returns why the request does not match, or `None` if it does.
-    pub fn mismatch(&self, request: &impl HttpRequest) -> Option<Mismatch<'_>> {
+    ///
+    /// # Errors
+    /// Fails if `meter` refuses the work.
+    pub fn mismatch(&self, request: &impl HttpRequest, meter: &impl Meter) -> Result<Option<Mismatch<'_>>, WorkError> {
         if !self.host.matches(request.host()) {
-            return Some(Mismatch::Host(&self.host));
+            return Ok(Some(Mismatch::Host(&self.host)));
         }
-        if !self.matches_path(request.path()) {
-            return Some(Mismatch::Path(&self.path));
+        if !self.matches_path(request.path(), meter)? {
+            return Ok(Some(Mismatch::Path(&self.path)));
         }
         let Conditions { method, headers, query } = &*self.conditions;
         if let Some(method) = method.as_deref().filter(|method| *method != request.method()) {
-            return Some(Mismatch::Method(method));
+            return Ok(Some(Mismatch::Method(method)));
         }
         let mut regexes = self.value_regexes.iter();
         for (header, regex) in headers.iter().zip(&mut regexes) {
-            if !header.accepts(regex.as_ref(), request.header(&header.name).as_deref()) {
-                return Some(Mismatch::Header(header));
+            let value = meter.run(LOOKUP_STEPS, || request.header(&header.name))?;
+            if let Some(Cow::Owned(joined)) = &value {
+                // The size of a repeated header is known only once it has been joined.
+                meter.run(joined.len() as u64, || ())?;
+            }
+            if !header.accepts(regex.as_ref(), value.as_deref(), meter)? {
+                return Ok(Some(Mismatch::Header(header)));
             }
         }
         for (parameter, regex) in query.iter().zip(regexes) {
-            if !parameter.accepts(regex.as_ref(), query_value(request.query(), &parameter.name).as_deref()) {
-                return Some(Mismatch::Query(parameter));
+            let steps = LOOKUP_STEPS + request.query().len() as u64;
+            let value = meter.run(steps, || query_value(request.query(), &parameter.name))?;
+            if !parameter.accepts(regex.as_ref(), value.as_deref(), meter)? {
+                return Ok(Some(Mismatch::Query(parameter)));
             }
         }
-        None
+        Ok(None)
     }
 
-    fn matches_path(&self, path: &str) -> bool {
-        match &self.path {
+    fn matches_path(&self, path: &str, meter: &impl Meter) -> Result<bool, WorkError> {
+        Ok(match &self.path {
             PathPattern::Exact(own) => own == path,
             PathPattern::Prefix(own) => path
                 .strip_prefix(own.as_str())
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('/')),
-            PathPattern::Regex(..) => self.path_regex.iter().any(|regex| regex.is_match(path.as_bytes())),
-        }
+            PathPattern::Regex(..) => match &self.path_regex {
+                Some(regex) => regex.is_match(path.as_bytes(), meter)?,
+                None => false,
+            },
+        })
     }
 }
 
@@ -312,7 +335,7 @@ impl Precedence {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::IngressRule;
+    use crate::spec::{IngressRule, StepBudget};
 
     fn rule(host: &str, path: &str) -> IngressRule {
         IngressRule::new(host.parse().unwrap(), path.parse().unwrap(), None)
@@ -352,7 +375,11 @@ mod tests {
             ("=~/a.i", "/apis", false),
         ] {
             let matcher = rule("*", pattern).matcher().unwrap();
-            assert_eq!(matcher.matches(&request(path)), matches, "{pattern} {path}");
+            assert_eq!(
+                matcher.matches(&request(path), &StepBudget::default()),
+                Ok(matches),
+                "{pattern} {path}"
+            );
         }
     }
 
@@ -363,7 +390,12 @@ mod tests {
         rule.conditions.headers = vec![value("x-version", "v[0-9]", true)];
         rule.conditions.query = vec![value("q", "a b", false)];
         let matcher = rule.matcher().unwrap();
-        let reason = |request: &PlainRequest| matcher.mismatch(request).map(|mismatch| mismatch.to_string());
+        let reason = |request: &PlainRequest| {
+            matcher
+                .mismatch(request, &StepBudget::default())
+                .unwrap()
+                .map(|mismatch| mismatch.to_string())
+        };
         assert_eq!(reason(&request("/")).unwrap(), "the path does not match /api");
         let mut request = request("/api");
         assert_eq!(reason(&request).unwrap(), "the method is not POST");

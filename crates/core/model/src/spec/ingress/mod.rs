@@ -9,6 +9,7 @@ mod matcher;
 mod pattern;
 mod protection;
 mod tls;
+mod work;
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -25,6 +26,7 @@ pub use matcher::{Conditions, HttpRequest, Matcher, Mismatch, PlainRequest, Prec
 pub use pattern::{HOST_LENGTH_MAX, HostPattern, PathPattern, PatternError};
 pub use protection::{BasicAuth, ForwardAuth, Protections, RateLimit};
 pub use tls::{ACME_DIRECTORY, Acme, AcmeDns, IngressTls, SecretRef};
+pub use work::{Meter, REQUEST_STEPS_MAX, StepBudget, WorkError};
 
 use crate::{BoxedOrDefault, ByteSize, DurationMs, Name};
 

@@ -2,7 +2,7 @@
 //
 // **Invariant:** only a request that was planned is applied, and only while planning it again gives the same changes.
 
-import { equals } from "@bufbuild/protobuf";
+import { toJsonString } from "@bufbuild/protobuf";
 import { ManifestChangeSchema, Manifests, type ManifestReply } from "@proto/manifests_pb";
 import { useEffect, useState } from "react";
 import { call } from "@/api/client";
@@ -69,11 +69,7 @@ export function useReview(request: Request): Review {
 
 async function applyAsPlanned(request: Request, plan: ManifestReply | undefined): Promise<Review["result"]> {
   const reply = await call(Manifests.method.plan, request, TIMEOUT);
-  const isSame =
-    reply.changes.length === plan?.changes.length &&
-    plan.changes.every(
-      (change, index) => reply.changes[index] && equals(ManifestChangeSchema, change, reply.changes[index]),
-    );
+  const isSame = plan && changesAsText(plan) === changesAsText(reply);
   if (!reply.ok || !isSame) return { step: "replanned", reply };
   try {
     return { step: "applied", reply: await call(Manifests.method.apply, request, TIMEOUT) };
@@ -90,4 +86,9 @@ function useSettled<T>(value: T): T {
     return () => clearTimeout(timer);
   }, [value]);
   return settled;
+}
+
+/** Serializes the changes for comparison. `equals` of the Protobuf library would add its code to the largest view. */
+function changesAsText(reply: ManifestReply): string {
+  return reply.changes.map((change) => toJsonString(ManifestChangeSchema, change)).join("\n");
 }

@@ -1,6 +1,6 @@
 //! Runs a build: plans it, loads base images, executes stages concurrently and exports the image.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use gantry_dockerfile::{
@@ -27,6 +27,9 @@ const LEASE: DurationMs = DurationMs::secs(24 * 3600);
 
 /// Maximum target platforms; each keeps its own plan and results.
 const PLATFORMS_MAX: usize = 16;
+
+/// Maximum stages that are in progress at a time; each has a thread.
+const STAGE_THREADS_MAX: usize = 32;
 
 /// A build error and its Dockerfile line.
 struct BuildFailure {
@@ -214,9 +217,29 @@ fn warn(client: &dyn Client, warnings: &[Diagnostic]) {
 
 /// Resolves and announces all stages that the target needs, loading their base images.
 fn resolve(work: &BuildJob<'_>) -> std::result::Result<BTreeMap<StageId, AnnouncedStage>, BuildFailure> {
-    let mut stages = BTreeMap::new();
-    for id in work.graph.needed.clone() {
-        resolve_stage(work, id, &mut stages)?;
+    let mut stages: BTreeMap<StageId, AnnouncedStage> = BTreeMap::new();
+    // Not recursive, because a trigger can add a chain of stages that would overflow the stack.
+    let mut pending: Vec<StageId> = work.graph.needed.iter().rev().copied().collect();
+    while let Some(id) = pending.pop() {
+        work.cancel.check()?;
+        if let Base::Stage(base) = &work.graph.stage(id).base
+            && !stages.contains_key(base)
+        {
+            pending.extend([id, *base]);
+            continue;
+        }
+        if stages.contains_key(&id) {
+            continue;
+        }
+        let resolved = resolve_stage(work, id, &stages)?;
+        pending.extend(resolved.needs.iter().rev().copied());
+        stages.insert(
+            id,
+            AnnouncedStage {
+                resolved,
+                steps: Vec::new(),
+            },
+        );
     }
     let mut warnings: Vec<Diagnostic> = work.graph.warnings.clone();
     for stage in stages.values() {
@@ -290,14 +313,12 @@ fn announce(work: &BuildJob<'_>, stage: &mut AnnouncedStage) {
     stage.steps = steps.collect();
 }
 
+/// Resolves a stage. If its base is a stage, that must be in `stages`.
 fn resolve_stage(
     work: &BuildJob<'_>,
     id: StageId,
-    stages: &mut BTreeMap<StageId, AnnouncedStage>,
-) -> std::result::Result<(), BuildFailure> {
-    if stages.contains_key(&id) {
-        return Ok(());
-    }
+    stages: &BTreeMap<StageId, AnnouncedStage>,
+) -> std::result::Result<ResolvedStage, BuildFailure> {
     let stage = work.graph.stage(id).clone();
     let located = |error: BuildError| BuildFailure {
         error,
@@ -309,31 +330,17 @@ fn resolve_stage(
             working_dir: "/".to_string(),
             ..Config::default()
         }),
-        Base::Stage(base) => {
-            resolve_stage(work, *base, stages)?;
-            stages
-                .get(base)
-                .map(|base| base.resolved.inherited.clone())
-                .unwrap_or_default()
-        }
+        Base::Stage(base) => stages
+            .get(base)
+            .map(|base| base.resolved.inherited.clone())
+            .unwrap_or_default(),
         Base::Image(reference) => Inherited::image(base_config(work, &stage, reference).map_err(located)?),
         Base::Context { name, .. } => match work.named_image(name).map_err(located)? {
             Some(reference) => Inherited::image(base_config(work, &stage, &reference).map_err(located)?),
             None => Inherited::default(),
         },
     };
-    let resolved = work.graph.resolve(id, &inherited).map_err(first_error)?;
-    for needed in resolved.needs.clone() {
-        resolve_stage(work, needed, stages)?;
-    }
-    stages.insert(
-        id,
-        AnnouncedStage {
-            resolved,
-            steps: Vec::new(),
-        },
-    );
-    Ok(())
+    work.graph.resolve(id, &inherited).map_err(first_error)
 }
 
 /// Loads a base image as a separate step.
@@ -356,20 +363,18 @@ fn base_title(work: &BuildJob<'_>, stage: &Stage, reference: &gantry_model::Imag
     }
 }
 
-/// Executes all stages concurrently; each waits for its dependencies.
+/// Executes the stages concurrently. They start in file order, so a stage waits only for stages that already have a thread.
 fn execute(
     work: &BuildJob<'_>,
     stages: BTreeMap<StageId, AnnouncedStage>,
 ) -> std::result::Result<BTreeMap<StageId, CompletedStage>, BuildFailure> {
     let results: Mutex<BTreeMap<StageId, CompletedStage>> = Mutex::default();
     let failures: Mutex<Vec<BuildFailure>> = Mutex::default();
+    let queue = Mutex::new(stages.iter());
     std::thread::scope(|scope| {
-        for (id, stage) in &stages {
-            let results = &results;
-            let failures = &failures;
-            scope.spawn(move || match execute_stage(work, *id, stage, results) {
-                Ok(top) => work.finish(*id, top),
-                Err(failure) => {
+        for _ in 0..stages.len().min(STAGE_THREADS_MAX) {
+            scope.spawn(|| {
+                if let Err(failure) = execute_queued(work, &queue, &results) {
                     failures.lock().unwrap_or_else(PoisonError::into_inner).push(failure);
                     // Cancel the remaining stages.
                     work.cancel.set();
@@ -386,6 +391,20 @@ fn execute(
         return Err(failure);
     }
     Ok(results.into_inner().unwrap_or_else(PoisonError::into_inner))
+}
+
+/// Executes stages until none is left or one fails.
+fn execute_queued(
+    work: &BuildJob<'_>,
+    queue: &Mutex<btree_map::Iter<'_, StageId, AnnouncedStage>>,
+    results: &Mutex<BTreeMap<StageId, CompletedStage>>,
+) -> std::result::Result<(), BuildFailure> {
+    loop {
+        let next = queue.lock().unwrap_or_else(PoisonError::into_inner).next();
+        let Some((id, stage)) = next else { return Ok(()) };
+        work.cancel.check()?;
+        work.finish(*id, execute_stage(work, *id, stage, results)?);
+    }
 }
 
 fn execute_stage(

@@ -164,3 +164,18 @@ fn copies_of_secrets_are_limited() {
     let (built, _) = lab.try_build(&format!("FROM busybox\nRUN {mounts}true\n"));
     assert!(built.expect_err("it fails").reason.contains("secret mounts exceed"));
 }
+
+#[test]
+fn a_trigger_can_need_the_longest_chain_of_stages() {
+    if !can_run() {
+        return;
+    }
+    let lab = Lab::new();
+    lab.write("a", "a");
+    lab.build("FROM scratch\nCOPY a /\nONBUILD COPY --from=s998 a /b\n");
+    let chain: Vec<String> = (0..998)
+        .map(|base| format!("FROM s{base} AS s{}\n", base + 1))
+        .collect();
+    let built = lab.build(&format!("FROM scratch AS s0\nCOPY a /\n{}FROM test\n", chain.concat()));
+    assert_eq!(built.read("b"), "a");
+}

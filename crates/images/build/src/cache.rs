@@ -26,6 +26,16 @@ pub const ROOTS: &str = "build";
 /// Minimum interval between updates of a record's last-use time.
 const TOUCH_INTERVAL: DurationMs = DurationMs::secs(60);
 
+/// Maximum characters of a description. Records stay in memory after their build, and an instruction can have megabytes.
+const DESCRIPTION_CHARS_MAX: usize = 512;
+/// Maximum memoized digests. Each source of a `COPY --from` adds one, and a lost one is computed again.
+const DIGESTS_MAX: usize = 100_000;
+
+/// Returns the part of an instruction that a record keeps.
+pub(crate) fn description_of(instruction: &str) -> String {
+    instruction.chars().take(DESCRIPTION_CHARS_MAX).collect()
+}
+
 /// The cached result of a step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheRecord {
@@ -144,7 +154,13 @@ impl Cache {
 
     pub(crate) fn insert_digest(&self, key: Key, digest: Digest) -> Result<()> {
         write(&self.path("digests", key), &DigestRecord { digest })?;
-        self.digests().insert(key, digest);
+        let mut digests = self.digests();
+        if digests.insert(key, digest).is_none() && digests.len() > DIGESTS_MAX {
+            // Keys are hashes, so the next one is a random choice.
+            let evicted = digests.range(key..).nth(1).map_or(key, |(next, _)| *next);
+            digests.remove(&evicted);
+            remove(&self.path("digests", evicted))?;
+        }
         Ok(())
     }
 

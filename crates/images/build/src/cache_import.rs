@@ -15,7 +15,7 @@ use gantry_model::{Digest, ImageReference, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::builder::Builder;
-use crate::cache::CacheRecord;
+use crate::cache::{CacheRecord, description_of};
 use crate::client::{CacheRequest, Client};
 use crate::error::{BuildError, Result};
 use crate::layout::Layout;
@@ -131,7 +131,7 @@ impl ImportedCache {
             let record = CacheRecord {
                 chain: step.chain,
                 size: step.size,
-                description: step.description,
+                description: description_of(&step.description),
                 created_at: step.created_at,
                 used_at: now,
             };

@@ -14,7 +14,7 @@ use gantry_model::{Digest, Timestamp};
 
 use crate::add::{archive, download};
 use crate::built::BuiltStep;
-use crate::cache::CacheRecord;
+use crate::cache::{CacheRecord, description_of};
 use crate::copy::{Copier, CopyOptions, Owner, ensure_dir};
 use crate::emulation;
 use crate::error::{BuildError, Result};
@@ -160,7 +160,7 @@ impl BuildJob<'_> {
         let record = CacheRecord {
             chain: committed.chain,
             size: committed.size.0,
-            description: step.history.created_by.clone(),
+            description: description_of(&step.history.created_by),
             created_at: self.epoch().map_or(now, |epoch| epoch.min(now)),
             used_at: now,
         };

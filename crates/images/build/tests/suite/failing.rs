@@ -179,3 +179,13 @@ fn a_trigger_can_need_the_longest_chain_of_stages() {
     let built = lab.build(&format!("FROM scratch AS s0\nCOPY a /\n{}FROM test\n", chain.concat()));
     assert_eq!(built.read("b"), "a");
 }
+
+#[test]
+fn the_cache_keeps_only_the_start_of_an_instruction() {
+    if !can_run() {
+        return;
+    }
+    let lab = Lab::new();
+    lab.build(&format!("FROM scratch\nWORKDIR {}\n", "/directory".repeat(60)));
+    assert_eq!(lab.builder.usage().expect("usage").records[0].description.len(), 512);
+}

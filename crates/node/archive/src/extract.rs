@@ -20,6 +20,7 @@ use nix::fcntl::OFlag;
 use nix::sys::stat::{SFlag, makedev};
 
 use crate::entry_at::{EntryAt, Metadata, ensure_directory};
+use crate::limits::LAYER_ENTRIES_MAX;
 use crate::tarball::{Kind, Member, Segment, TarError, TarReader};
 use attributes::{XATTR_DEFAULT_ACL, is_allowed_xattr, is_layer_xattr};
 use whiteout::WHITEOUT_PREFIX;
@@ -28,6 +29,10 @@ use whiteout::WHITEOUT_PREFIX;
 const COPY_BUFFER_BYTES: usize = 128 << 10;
 /// The owner's permissions, which an unprivileged process needs in order to fill a directory.
 const OWNER_BITS: u32 = 0o700;
+/// Maximum estimated memory for the final metadata of directories: about 100,000 of them.
+const RETAINED_BYTES_MAX: usize = 32 << 20;
+/// Estimated memory per directory or attribute, apart from its path or value.
+const ITEM_BYTES: usize = 256;
 
 /// Which existing files a member may replace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -148,6 +153,8 @@ pub struct Extractor<'a> {
     cached_parent: Option<(PathBuf, Rc<OwnedFd>)>,
     /// Final modes and times of directories, applied after all members have been extracted.
     directories: BTreeMap<PathBuf, Metadata>,
+    /// An upper estimate of the memory of `directories`.
+    retained_bytes: usize,
     stats: ExtractStats,
     buffer: Vec<u8>,
     other_layers: shared::OtherLayers,
@@ -161,6 +168,7 @@ impl<'a> Extractor<'a> {
             options,
             cached_parent: None,
             directories: BTreeMap::new(),
+            retained_bytes: 0,
             stats: ExtractStats::default(),
             buffer: vec![0; COPY_BUFFER_BYTES],
             other_layers: shared::OtherLayers::default(),
@@ -172,6 +180,16 @@ impl<'a> Extractor<'a> {
     /// # Errors
     /// Fails if the member is unsafe or truncated, or on a file system error.
     pub fn extract<R: Read>(&mut self, member: &Member, tar: &mut TarReader<R>) -> Result<(), ExtractError> {
+        // The reader counts only members, each of which can imply 2,000 directories.
+        if self.options.is_layer && self.stats.entries > LAYER_ENTRIES_MAX {
+            return Err(ExtractError::Tar(TarError::TooLarge {
+                limit: LAYER_ENTRIES_MAX,
+                unit: "files and directories",
+            }));
+        }
+        if self.retained_bytes > RETAINED_BYTES_MAX {
+            self.finish_early(member)?;
+        }
         self.member(member, tar).map_err(|failure| {
             let member = member.name();
             match failure {
@@ -187,7 +205,40 @@ impl<'a> Extractor<'a> {
     /// # Errors
     /// Fails on a file system error.
     pub fn finish(self) -> Result<ExtractStats, ExtractError> {
-        for (path, metadata) in self.directories.iter().rev() {
+        self.finish_directories(&self.directories)?;
+        Ok(self.stats)
+    }
+
+    /// Returns the estimated memory that is kept for [`Self::finish`]. It stays within about 32 MiB.
+    #[must_use]
+    pub const fn retained_bytes(&self) -> usize {
+        self.retained_bytes
+    }
+
+    /// Frees memory by finishing the directories that do not contain the `next` member. An archive in depth-first order never
+    /// returns to them.
+    fn finish_early(&mut self, next: &Member) -> Result<(), ExtractError> {
+        let next = self.path_of(&next.path).ok().flatten().unwrap_or_default();
+        let mut finished = std::mem::take(&mut self.directories);
+        self.retained_bytes = 0;
+        for ancestor in next.ancestors() {
+            if self.retained_bytes < RETAINED_BYTES_MAX / 2
+                && let Some((path, metadata)) = finished.remove_entry(ancestor)
+            {
+                self.retain_directory(path, metadata);
+            }
+        }
+        self.finish_directories(&finished)
+    }
+
+    fn retain_directory(&mut self, path: PathBuf, metadata: Metadata) {
+        let xattr_bytes: usize = metadata.xattrs.iter().map(|(_, value)| ITEM_BYTES + value.len()).sum();
+        self.retained_bytes += ITEM_BYTES + path.capacity() + xattr_bytes;
+        self.directories.insert(path, metadata);
+    }
+
+    fn finish_directories(&self, directories: &BTreeMap<PathBuf, Metadata>) -> Result<(), ExtractError> {
+        for (path, metadata) in directories.iter().rev() {
             let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW;
             let applied = match self.options.resolve.open(self.root, path, flags) {
                 // A later member replaced it.
@@ -200,7 +251,7 @@ impl<'a> Extractor<'a> {
                 source,
             })?;
         }
-        Ok(self.stats)
+        Ok(())
     }
 
     fn member<R: Read>(&mut self, member: &Member, tar: &mut TarReader<R>) -> Result<(), Failure> {
@@ -341,7 +392,7 @@ impl<'a> Extractor<'a> {
             xattrs: default_acl,
             ..Metadata::default()
         };
-        self.directories.insert(path, last);
+        self.retain_directory(path, last);
         let mode = metadata.mode | OWNER_BITS;
         Metadata {
             mode,
@@ -487,5 +538,33 @@ mod tests {
         assert_eq!((status("a").mode() & 0o7777, status("a").mtime()), (0o555, 1000));
         assert_eq!(status("a/implied").mode() & 0o7777, 0o755);
         assert_eq!(status("a/implied/fifo").mode() & 0o7777, 0o555);
+    }
+
+    #[test]
+    fn directories_that_are_finished_early_keep_their_times() {
+        let paths = ["a/", "a/b/", "a/b/c/", "a/d/", "e/"];
+        let mut writer = crate::TarWriter::new(Vec::new());
+        for path in paths {
+            let entry = crate::Entry::plain(path.as_bytes(), Kind::Directory, 0o755);
+            writer.begin(&crate::Entry { mtime: 1000, ..entry }).unwrap();
+        }
+        let bytes = writer.finish().unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let root = File::open(dir.path()).unwrap();
+        let mut tar = TarReader::new(bytes.as_slice(), Limits::UNLIMITED);
+        let options = ExtractOptions {
+            set_owners: false,
+            ..ExtractOptions::default()
+        };
+        let mut extractor = Extractor::new(&root, options);
+        while let Some(member) = tar.next_member().unwrap() {
+            extractor.retained_bytes += RETAINED_BYTES_MAX;
+            extractor.extract(&member, &mut tar).unwrap();
+        }
+        assert_eq!(extractor.directories.len(), 1);
+        extractor.finish().unwrap();
+        for path in paths {
+            assert_eq!(fs::metadata(dir.path().join(path)).unwrap().mtime(), 1000, "{path}");
+        }
     }
 }

@@ -115,6 +115,7 @@ pub(super) async fn open(
         &request,
         output.clone(),
         service.builder.contents(&request),
+        &service.builder.memory(&request),
         cancel.clone(),
     );
     let service = service.clone();

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use gantry_build::{Cancel, Client, Contents, Incoming};
+use gantry_build::{Cancel, Client, Contents, Incoming, MemoryPool, Reservation};
 use gantry_env::System;
 use gantry_model::build::{BuildEvent, BuildRequest, ContextEntry};
 use gantry_model::{ApiError, Digest};
@@ -27,14 +27,14 @@ use crate::host::blocking;
 
 /// Number of input messages buffered before they are written to disk.
 const INPUT_QUEUE_CAPACITY: usize = 64;
+/// Maximum estimated memory of those messages. A larger message is queued alone.
+const INPUT_QUEUE_BYTES: usize = 16 << 20;
 /// Maximum bytes of an SSH agent connection per message.
 const SSH_BYTES: usize = 16 << 10;
 /// Interval at which waiting threads check for cancellation.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum digests per message.
 const DIGESTS_MAX: usize = 10_000;
-/// Maximum estimated memory for the listings of all contexts: about a million files.
-const LISTING_BYTES_MAX: usize = 512 << 20;
 /// Estimated memory per context or entry, apart from its text.
 const ENTRY_BYTES: usize = 384;
 /// Maximum bytes in all secrets of a build.
@@ -59,6 +59,8 @@ pub(super) struct RemoteClient {
     /// The next ID for the agent's own steps. These count down, while the executor's count up from 0.
     steps: AtomicU32,
     inbox: Mutex<Inbox>,
+    /// Covers the listings of all contexts, which clients may send without a request.
+    listing_memory: Mutex<Reservation>,
     changed: Condvar,
 }
 
@@ -74,7 +76,6 @@ struct Inbox {
     secrets: BTreeMap<String, Option<Vec<u8>>>,
     requested_secrets: BTreeSet<String>,
     secret_bytes: usize,
-    listing_bytes: usize,
     /// Each connection is shared with its reading thread.
     ssh: BTreeMap<u32, Arc<UnixStream>>,
     /// Set to the cause once no more input will arrive.
@@ -82,15 +83,6 @@ struct Inbox {
 }
 
 impl Inbox {
-    /// Accounts for a part of a listing. Clients send these without a request, so all names share one limit.
-    fn charge_listing(&mut self, message: &ContextEntries) -> Result<(), ApiError> {
-        self.listing_bytes += prost::Message::encoded_len(message) + (message.entries.len() + 1) * ENTRY_BYTES;
-        if self.listing_bytes > LISTING_BYTES_MAX {
-            return Err(ApiError::invalid("build context", "has too many files").hint("exclude some in .dockerignore"));
-        }
-        Ok(())
-    }
-
     fn add_secret(&mut self, reply: SecretReply) -> Result<(), ApiError> {
         if !self.requested_secrets.contains(&reply.id) {
             return Err(ApiError::invalid(
@@ -109,8 +101,28 @@ impl Inbox {
     }
 }
 
+/// Estimates the memory of a part of a listing, including the copy that the executor gets.
+fn listing_bytes(message: &ContextEntries) -> usize {
+    2 * prost::Message::encoded_len(message) + (message.entries.len() + 1) * ENTRY_BYTES
+}
+
+/// Returns how much of [`INPUT_QUEUE_BYTES`] a message takes.
+fn queued_bytes(message: &BuildInput) -> u32 {
+    let bytes = match &message.input {
+        Some(build_input::Input::Entries(entries)) => listing_bytes(entries),
+        Some(_) | None => prost::Message::encoded_len(message),
+    };
+    bytes.min(INPUT_QUEUE_BYTES) as u32
+}
+
 impl RemoteClient {
-    pub(super) fn new(request: &BuildRequest, output: Output, contents: Arc<Contents>, cancel: Cancel) -> Arc<Self> {
+    pub(super) fn new(
+        request: &BuildRequest,
+        output: Output,
+        contents: Arc<Contents>,
+        memory: &MemoryPool,
+        cancel: Cancel,
+    ) -> Arc<Self> {
         Arc::new(Self {
             output,
             contents,
@@ -121,6 +133,7 @@ impl RemoteClient {
             has_refused_ssh: AtomicBool::new(false),
             steps: AtomicU32::new(u32::MAX),
             inbox: Mutex::default(),
+            listing_memory: Mutex::new(memory.reservation()),
             changed: Condvar::new(),
         })
     }
@@ -140,17 +153,22 @@ impl RemoteClient {
         let (sender, mut receiver) = mpsc::channel(INPUT_QUEUE_CAPACITY);
         let handler = Arc::clone(&self);
         let handling = task::spawn(blocking(move || {
-            while let Some(message) = receiver.blocking_recv() {
+            while let Some((message, _permit)) = receiver.blocking_recv() {
                 if let Err(error) = handler.handle_input(message) {
                     handler.close(error);
                     return;
                 }
             }
         }));
+        let room = Arc::new(Semaphore::new(INPUT_QUEUE_BYTES));
         let cause = loop {
             match input.message().await {
                 Ok(Some(message)) => {
-                    if sender.send(message).await.is_err() {
+                    let permit = tokio::select! {
+                        permit = Arc::clone(&room).acquire_many_owned(queued_bytes(&message)) => permit,
+                        () = sender.closed() => break None,
+                    };
+                    if sender.send((message, permit)).await.is_err() {
                         break None;
                     }
                 }
@@ -192,7 +210,10 @@ impl RemoteClient {
     }
 
     fn handle_entries(&self, message: ContextEntries) -> Result<(), ApiError> {
-        self.inbox().charge_listing(&message)?;
+        self.listing_memory
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .grow(listing_bytes(&message))?;
         let entries = Vec::<ContextEntry>::from_proto(message.entries)?;
         let mut inbox = self.inbox();
         inbox
@@ -330,12 +351,11 @@ impl Client for RemoteClient {
             let digests = digests.to_vec();
             self.send_blocking(build_output::Output::NeedFiles(NeedFiles { digests }))?;
         }
-        self.wait(|inbox| {
-            digests
-                .iter()
-                .all(|digest| !inbox.awaited.contains(digest))
-                .then_some(())
-        })
+        // Checking all digests whenever a file arrives would take quadratic time.
+        for digest in digests {
+            self.wait(|inbox| (!inbox.awaited.contains(digest)).then_some(()))?;
+        }
+        Ok(())
     }
 
     fn secret(&self, id: &str) -> Result<Option<Vec<u8>>, ApiError> {
@@ -422,7 +442,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let contents = Arc::new(Contents::open(dir.path()).unwrap());
         let (output, mut sent) = mpsc::channel(1);
-        let client = RemoteClient::new(&BuildRequest::default(), output, contents, Cancel::new().unwrap());
+        let client = RemoteClient::new(
+            &BuildRequest::default(),
+            output,
+            contents,
+            &MemoryPool::new(0),
+            Cancel::new().unwrap(),
+        );
         let mut peers = Vec::new();
         for _ in 0..=SSH_CONNECTIONS_MAX {
             let (connection, peer) = UnixStream::pair().unwrap();
@@ -445,15 +471,23 @@ mod tests {
 
     #[test]
     fn names_of_empty_contexts_count_towards_the_limit() {
-        let mut inbox = Inbox::default();
+        let dir = tempfile::tempdir().unwrap();
+        let contents = Arc::new(Contents::open(dir.path()).unwrap());
+        let (output, _sent) = mpsc::channel(1);
+        let memory = MemoryPool::new(3000);
+        let client = RemoteClient::new(
+            &BuildRequest::default(),
+            output,
+            contents,
+            &memory,
+            Cancel::new().unwrap(),
+        );
         let message = ContextEntries {
-            context: "a".repeat(LISTING_BYTES_MAX / 512),
+            context: "a".repeat(1000),
             entries: Vec::new(),
             last: true,
         };
-        assert_eq!(
-            (0..600).position(|_| inbox.charge_listing(&message).is_err()),
-            Some(511)
-        );
+        assert!(client.handle_entries(message.clone()).is_ok());
+        assert!(client.handle_entries(message).is_err());
     }
 }

@@ -11,6 +11,7 @@ use gantry_image_store::{HistoryEntry, UpperLayer, rfc3339};
 use gantry_model::build::{BuildEvent, BuildOutputKind, BuildRequest, BuildResult, MAIN_CONTEXT};
 use gantry_model::{ApiError, Cause, DurationMs, Timestamp};
 
+use crate::allowance::Allowance;
 use crate::base::config_of;
 use crate::builder::Builder;
 use crate::built::{BuiltTarget, CompletedStage};
@@ -95,15 +96,21 @@ impl Builder {
             .collect::<std::result::Result<Vec<_>, _>>()?;
         // The warnings are the same for all platforms.
         warn(&*client, graphs.first().map_or(&[], |graph| &graph.warnings));
-        let lease = self.config.store.lease_in_memory(LEASE);
+        let allowance = Allowance::new(self.memory(request), cancel.clone());
+        let lease = self
+            .config
+            .store
+            .lease_in_memory(LEASE)
+            .with_meter(allowance.layer_meter());
         let imported = if request.spec.no_cache {
             ImportedCache::default()
         } else {
-            ImportedCache::of(self, request, &*client, &lease)?
+            ImportedCache::of(self, request, &*client, (&lease, &allowance))?
         };
         let shared = SharedState {
             lease,
             imported,
+            allowance,
             steps: StepIds::default(),
         };
         let mut built = Vec::new();
@@ -423,6 +430,7 @@ fn execute_stage(
             None => None,
             Some(number) => {
                 let outcome = work.step(*number, (found, step), finished.top).map_err(|error| {
+                    let error = work.allowance.root_cause(error);
                     work.failed(*number, &error);
                     BuildFailure {
                         error,

@@ -22,6 +22,7 @@ use gantry_image_store::Store;
 use gantry_model::build::BuildRequest;
 use gantry_model::{Digest, DurationMs};
 
+use crate::allowance::{MemoryPool, MemoryPools};
 use crate::cache::{Cache, CacheRecord};
 use crate::cache_mounts::CacheMounts;
 use crate::client::{BaseImages, Networks, UserRanges};
@@ -80,6 +81,7 @@ pub struct Builder {
     pub(crate) config: BuilderConfig,
     pub(crate) cache: Cache,
     contents: Contents,
+    memory: MemoryPools,
     pub(crate) cache_mounts: CacheMounts,
     pub(crate) permits: Permits,
     pub(crate) quotas: QuotaGroups,
@@ -114,7 +116,9 @@ impl Builder {
         overlay::clear(&config.dir.join("mounts"))?;
         let memory = config.run_dir.join("build");
         clear_memory(&memory)?;
+        let node = nix::sys::sysinfo::sysinfo().map_err(BuildError::errno("read", "the size of the memory"))?;
         let builder = Self {
+            memory: MemoryPools::new(usize::try_from(node.ram_total()).unwrap_or(usize::MAX)),
             cache: Cache::open(&config.dir)?,
             contents: Contents::open(&config.dir.join("contents"))?,
             cache_mounts: CacheMounts::open(config.dir.join("cache-mounts"))?,
@@ -135,6 +139,12 @@ impl Builder {
     #[must_use]
     pub fn contents(&self, request: &BuildRequest) -> Arc<Contents> {
         Arc::new(self.contents.of_namespace(request.namespace()))
+    }
+
+    /// Returns the memory that a build shares with the others of its namespace.
+    #[must_use]
+    pub fn memory(&self, request: &BuildRequest) -> MemoryPool {
+        self.memory.of(request.namespace())
     }
 
     /// Returns the builder's disk usage.

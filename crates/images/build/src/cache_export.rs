@@ -104,6 +104,7 @@ fn export_to(work: &BuildJob<'_>, target: &ExportTarget, stages: &[&CompletedSta
     let store = &work.builder.config.store;
     let mut images = Vec::new();
     for stage in stages.iter().filter(|stage| !stage.steps.is_empty()) {
+        work.cancel.check()?;
         let draft = ImageDraft {
             config: document_of(
                 &gantry_dockerfile::Config::default(),

@@ -14,6 +14,7 @@ use gantry_model::spec::BuildCache;
 use gantry_model::{Digest, ImageReference, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use crate::allowance::Allowance;
 use crate::builder::Builder;
 use crate::cache::{CacheRecord, description_of};
 use crate::client::{CacheRequest, Client};
@@ -44,9 +45,15 @@ pub(crate) struct ImportedCache {
 
 impl ImportedCache {
     /// Imports the requested caches. An unavailable cache is only a warning, since the first build has none.
-    pub(crate) fn of(builder: &Builder, request: &BuildRequest, client: &dyn Client, lease: &Lease) -> Result<Self> {
+    pub(crate) fn of(
+        builder: &Builder,
+        request: &BuildRequest,
+        client: &dyn Client,
+        (lease, allowance): (&Lease, &Allowance),
+    ) -> Result<Self> {
         let mut imported = Self::default();
         for target in parsed(&request.spec.cache_from)? {
+            allowance.cancel().check()?;
             let (name, result) = match &target {
                 BuildCache::Inline => continue,
                 BuildCache::Registry { reference, .. } => {
@@ -54,9 +61,10 @@ impl ImportedCache {
                     let result = imported.import_registry(builder, request, &reference, lease);
                     (reference.familiar(), result)
                 }
-                BuildCache::Local { dir, .. } => {
-                    (dir.clone(), imported.import_dir(builder, request, client, lease, dir))
-                }
+                BuildCache::Local { dir, .. } => (
+                    dir.clone(),
+                    imported.import_dir(builder, request, client, (lease, allowance), dir),
+                ),
             };
             if let Err(error) = result {
                 client.event(BuildEvent::Warning {
@@ -102,13 +110,14 @@ impl ImportedCache {
         builder: &Builder,
         request: &BuildRequest,
         client: &dyn Client,
-        lease: &Lease,
+        (lease, allowance): (&Lease, &Allowance),
         dir: &str,
     ) -> Result<()> {
-        let layout = Layout::open(builder, request, client, lease, &cache_context(dir))?;
+        let layout = Layout::open(builder, request, client, (lease, allowance), &cache_context(dir))?;
         for listed in layout.manifests()? {
             layout.import(listed.digest, None)?;
             for image in builder.config.store.images_below(listed.digest) {
+                allowance.cancel().check()?;
                 self.add(builder, image)?;
             }
         }

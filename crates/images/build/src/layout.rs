@@ -13,6 +13,7 @@ use gantry_image_store::limits::{DOCUMENT_BYTES_MAX, INDEX_DEPTH_MAX};
 use gantry_image_store::{Descriptor, GcNode, Lease, ManifestInfo, Platform, Store};
 use gantry_model::{Digest, ImageReference};
 
+use crate::allowance::Allowance;
 use crate::builder::Builder;
 use crate::client::Client;
 use crate::contents::digest_of;
@@ -40,12 +41,12 @@ impl<'a> Layout<'a> {
         builder: &'a Builder,
         request: &gantry_model::build::BuildRequest,
         client: &'a dyn Client,
-        lease: &'a Lease,
+        (lease, allowance): (&'a Lease, &Allowance),
         context: &str,
     ) -> Result<Self> {
         let entries = client.entries(context, &[])?;
         Ok(Self {
-            tree: ContextTree::new(context, entries, builder.contents(request))?,
+            tree: ContextTree::new(context, entries, builder.contents(request), allowance)?,
             client,
             store: &builder.config.store,
             lease,
@@ -105,7 +106,7 @@ impl<'a> Layout<'a> {
         let info = ManifestInfo::parse(&bytes)?;
         for listed in &info.manifests {
             let is_present = self.tree.node(&blob_path(listed.digest))?.is_some();
-            if depth > 0 && is_present && matches_platform(listed, platforms) {
+            if depth > 0 && is_present && !supplied.contains(&listed.digest) && matches_platform(listed, platforms) {
                 supplied.extend(self.import_recursive(listed.digest, platforms, depth - 1)?);
             }
         }
@@ -125,7 +126,8 @@ impl<'a> Layout<'a> {
     /// Checks that the layout has the content of a blob.
     fn check_blob(&self, expected: Digest) -> Result<()> {
         let path = blob_path(expected);
-        let found = digest_of(self.file(&path)?).map_err(BuildError::io("read", &path))?;
+        let found =
+            digest_of(self.tree.allowance().reader(self.file(&path)?)).map_err(BuildError::io("read", &path))?;
         if found == expected {
             return Ok(());
         }
@@ -151,10 +153,10 @@ impl<'a> Layout<'a> {
                 location: self.tree.description(),
             });
         }
-        let mut wanted = Vec::new();
+        let mut wanted = BTreeSet::new();
         self.tree.collect_missing(path, &mut wanted)?;
         if !wanted.is_empty() {
-            self.client.fetch(&wanted)?;
+            self.client.fetch(&Vec::from_iter(wanted))?;
         }
         self.tree.open(path)
     }

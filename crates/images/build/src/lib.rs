@@ -13,6 +13,7 @@
 //! Out of scope: Dockerfile parsing, the image store, registries and the client connection.
 
 mod add;
+mod allowance;
 mod base;
 mod build;
 mod builder;
@@ -40,6 +41,7 @@ mod step;
 mod tree;
 mod work;
 
+pub use allowance::{MemoryPool, Reservation};
 pub use builder::{Builder, BuilderConfig, PrunedCache, Usage};
 pub use cache::{CacheRecord, ROOTS};
 pub use cancel::Cancel;

@@ -30,7 +30,7 @@ pub(crate) fn finish(built: &[BuiltTarget<'_>], exports: &CacheExports) -> Resul
     work.cancel.check()?;
     let step = work.announce("exporting", None);
     work.started(step);
-    let outcome = export(built, first, exports);
+    let outcome = export(built, first, exports).map_err(|error| work.allowance.root_cause(error));
     match &outcome {
         Ok(_) => work.done(step, false),
         Err(error) => work.failed(step, error),
@@ -197,7 +197,7 @@ fn send_archive(work: &BuildJob<'_>, digest: Digest, references: &BTreeSet<Image
 fn send_tree(work: &BuildJob<'_>, finished: &CompletedStage) -> Result<()> {
     let workspace = work.builder.config.store.workspace();
     let view = work.view(&work.dirs(finished.top.0, &workspace)?, &workspace)?;
-    let tree = RootTree::new(view, "the result".to_string());
+    let tree = RootTree::new(view, "the result".to_string(), work.allowance);
     let mut archive = TarWriter::new(Sink::new(&*work.client, None));
     append(&tree, &mut archive)?;
     let mut sink = archive.finish().map_err(BuildError::io("send", "the files"))?;
@@ -230,7 +230,7 @@ fn append(tree: &RootTree, archive: &mut TarWriter<Sink<'_>>) -> Result<()> {
                     size: *size,
                     ..member(Kind::File)
                 },
-                tree.open(path)?,
+                tree.allowance().reader(tree.open(path)?),
             ),
             NodeKind::Link(target) => {
                 let link = target.as_os_str().as_bytes();

@@ -13,6 +13,7 @@ use gantry_image_store::{GcNode, UpperLayer, Workspace};
 use gantry_model::{Digest, Timestamp};
 
 use crate::add::{archive, download};
+use crate::allowance::Reservation;
 use crate::built::BuiltStep;
 use crate::cache::{CacheRecord, description_of};
 use crate::copy::{Copier, CopyOptions, Owner, ensure_dir};
@@ -43,6 +44,7 @@ impl BuildJob<'_> {
         for stage in step.operation.stages() {
             self.wait_for(stage)?;
         }
+        self.cancel.check()?;
         self.started(id);
         let workspace = self.builder.config.store.workspace();
         let inputs = step.operation.inputs();
@@ -202,10 +204,14 @@ impl BuildJob<'_> {
                 pattern,
                 exclude,
                 parents,
-            } => self.memoized_digest(from, &format!("files {parents} {pattern:?} {exclude:?}"), || {
-                let tree = self.tree(from, workspace)?;
-                digest_matches(&*tree, &pick(&*tree, pattern)?, &ExcludeRules::new(exclude)?, *parents)
-            }),
+            } => {
+                let excluded = ExcludeRules::new(exclude)?;
+                self.memoized_digest(from, &format!("files {parents} {pattern:?} {exclude:?}"), || {
+                    let tree = self.tree(from, workspace)?;
+                    let mut memory = self.allowance.reservation();
+                    digest_matches(&*tree, &pick(&*tree, pattern, &mut memory)?, &excluded, *parents)
+                })
+            }
             Input::Tree { from, path } => self.memoized_digest(from, &format!("tree {path:?}"), || {
                 let tree = self.tree(from, workspace)?;
                 match resolve(&*tree, Path::new(path), true)? {
@@ -223,6 +229,7 @@ impl BuildJob<'_> {
 
     /// Memoizes the digest of part of a layered tree, which is immutable.
     fn memoized_digest(&self, from: &Source, what: &str, find: impl FnOnce() -> Result<Digest>) -> Result<Digest> {
+        self.allowance.charge_lookup(Path::new(what))?;
         let Some(top) = self.top_of(from)? else { return find() };
         let key = top.key().with_layer(Key(Digest::from_bytes(sha256(what.as_bytes()))));
         if let Some(digest) = self.builder.cache.digest(key) {
@@ -278,9 +285,10 @@ impl BuildJob<'_> {
             chmod: copy.chmod.clone(),
             excluded: ExcludeRules::new(&copy.exclude)?,
         };
-        let mut copier = Copier::new(&view, options, self.cancel);
+        let mut copier = Copier::new(&view, options, self.allowance);
         if let Some(tree) = &tree {
-            let picked = pick_all(&**tree, copy.sources.iter().map(String::as_str))?;
+            let mut memory = self.allowance.reservation();
+            let picked = pick_all(&**tree, copy.sources.iter().map(String::as_str), &mut memory)?;
             self.fetch(&**tree, &paths(&picked))?;
             for place in &picked {
                 if copy.parents {
@@ -309,7 +317,7 @@ impl BuildJob<'_> {
             chmod: add.chmod.clone(),
             excluded: ExcludeRules::new(&add.exclude)?,
         };
-        let mut copier = Copier::new(&view, options.clone(), self.cancel);
+        let mut copier = Copier::new(&view, options.clone(), self.allowance);
         for source in &add.sources {
             match source {
                 AddSource::Path(pattern) => self.add_path(add, pattern, &mut copier, (&view, &options))?,
@@ -321,12 +329,24 @@ impl BuildJob<'_> {
                     let file = self.downloaded(url, *checksum)?;
                     let name = redact_credentials(url);
                     if add.unpack == Some(true)
-                        && archive::is_archive(&mut file.open()?).map_err(BuildError::io("read", name.as_str()))?
+                        && archive::is_archive(&mut file.open()?, self.allowance)
+                            .map_err(BuildError::io("read", name.as_str()))?
                     {
-                        archive::unpack(&view, file.open()?, &name, &add.destination, options.owner, self.cancel)?;
+                        archive::unpack(
+                            &view,
+                            file.open()?,
+                            &name,
+                            &add.destination,
+                            options.owner,
+                            self.allowance,
+                        )?;
                     } else {
                         let destination = copier.file_destination(&add.destination, OsStr::new(file_name))?;
-                        destination.write_file(file.open()?, &options.meta(&file.node(), Vec::new()))?;
+                        destination.write_file(
+                            file.open()?,
+                            &options.meta(&file.node(), Vec::new()),
+                            self.allowance,
+                        )?;
                     }
                 }
                 AddSource::Git(source) => {
@@ -336,6 +356,7 @@ impl BuildJob<'_> {
                     let tree = RootTree::new(
                         View::dir(&dir)?,
                         format!("repository {}", redact_credentials(&source.remote)),
+                        self.allowance,
                     );
                     let inside = part.strip_prefix(&dir).unwrap_or(Path::new(""));
                     let name = inside.to_string_lossy();
@@ -343,8 +364,9 @@ impl BuildJob<'_> {
                         owner: options.owner.or(Some(Owner { uid: 0, gid: 0 })),
                         ..options.clone()
                     };
-                    let mut copier = Copier::new(&view, as_root, self.cancel);
-                    for place in pick(&tree, &name)? {
+                    let mut copier = Copier::new(&view, as_root, self.allowance);
+                    let mut memory = self.allowance.reservation();
+                    for place in pick(&tree, &name, &mut memory)? {
                         copier.copy(&tree, &place, &add.destination)?;
                     }
                 }
@@ -365,14 +387,15 @@ impl BuildJob<'_> {
         (view, options): (&View, &CopyOptions),
     ) -> Result<()> {
         let tree = self.context("")?;
-        let picked = pick(&*tree, pattern)?;
+        let mut memory = self.allowance.reservation();
+        let picked = pick(&*tree, pattern, &mut memory)?;
         self.fetch(&*tree, &paths(&picked))?;
         for place in &picked {
             let is_dir = tree.node(&place.path)?.is_some_and(|node| node.is_dir());
             if !is_dir && add.unpack != Some(false) {
                 let mut file: File = tree.open(&place.path)?;
-                if archive::is_archive(&mut file).map_err(BuildError::io("read", &place.path))? {
-                    archive::unpack(view, file, pattern, &add.destination, options.owner, self.cancel)?;
+                if archive::is_archive(&mut file, self.allowance).map_err(BuildError::io("read", &place.path))? {
+                    archive::unpack(view, file, pattern, &add.destination, options.owner, self.allowance)?;
                     continue;
                 }
             }
@@ -446,10 +469,14 @@ fn paths(picked: &[SourceMatch]) -> Vec<&Path> {
     picked.iter().map(|place| place.path.as_path()).collect()
 }
 
-fn pick_all<'s>(tree: &dyn Tree, sources: impl Iterator<Item = &'s str>) -> Result<Vec<SourceMatch>> {
+fn pick_all<'s>(
+    tree: &dyn Tree,
+    sources: impl Iterator<Item = &'s str>,
+    memory: &mut Reservation,
+) -> Result<Vec<SourceMatch>> {
     let mut all = Vec::new();
     for source in sources {
-        all.extend(pick(tree, source)?);
+        all.extend(pick(tree, source, memory)?);
     }
     Ok(all)
 }

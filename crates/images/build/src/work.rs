@@ -13,6 +13,7 @@ use gantry_model::{Bytes64, Digest, ImageReference};
 use gantry_runtime::UserIds;
 
 use crate::add::download::Download;
+use crate::allowance::Allowance;
 use crate::builder::Builder;
 use crate::cache::CacheRecord;
 use crate::cache_import::ImportedCache;
@@ -27,6 +28,8 @@ use crate::tree::{ContextTree, RootTree, SourceMatch, Tree, resolve};
 
 /// Maximum number of paths that a request for a context names.
 const PATHS_MAX: usize = 500;
+/// Estimated memory per file that is requested from the client.
+const REQUESTED_FILE_BYTES: usize = 192;
 
 /// The chain ID of a stage's or image's top layer; `None` for an empty tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +54,7 @@ pub(crate) struct BaseImage {
 /// State shared by all platforms of a multi-platform build.
 pub(crate) struct SharedState {
     pub(crate) lease: Lease,
+    pub(crate) allowance: Allowance,
     pub(crate) imported: ImportedCache,
     pub(crate) steps: StepIds,
 }
@@ -66,6 +70,7 @@ pub(crate) struct BuildJob<'a> {
     pub(crate) client: Arc<dyn Client>,
     pub(crate) cancel: &'a Cancel,
     pub(crate) lease: &'a Lease,
+    pub(crate) allowance: &'a Allowance,
     pub(crate) graph: Graph,
     /// Imported cache entries.
     pub(crate) imported: &'a ImportedCache,
@@ -104,6 +109,7 @@ impl<'a> BuildJob<'a> {
             client,
             cancel,
             lease: &shared.lease,
+            allowance: &shared.allowance,
             graph,
             imported: &shared.imported,
             id: builder.config.env.random_u64(),
@@ -323,7 +329,13 @@ impl<'a> BuildJob<'a> {
         if let Some((reference, _)) = layouts.get(name) {
             return Ok(reference.clone());
         }
-        let layout = Layout::open(self.builder, self.request, &*self.client, self.lease, name)?;
+        let layout = Layout::open(
+            self.builder,
+            self.request,
+            &*self.client,
+            (self.lease, self.allowance),
+            name,
+        )?;
         let target = layout.find(wanted.image.as_deref())?;
         let platforms = [self.graph.platform.clone(), Platform::host()];
         let supplied = layout.import(target, Some(&platforms))?;
@@ -374,7 +386,7 @@ impl<'a> BuildJob<'a> {
             Source::Named(name) => format!("the build context {name:?}"),
             Source::Context | Source::Scratch => "scratch".to_string(),
         };
-        Ok(Arc::new(RootTree::new(view, place)))
+        Ok(Arc::new(RootTree::new(view, place, self.allowance)))
     }
 
     /// Frees the trees of the contexts, which would otherwise add up over the platforms.
@@ -393,7 +405,12 @@ impl<'a> BuildJob<'a> {
             self.started(step);
         }
         let entries = self.client.entries(name, &self.paths_read(name))?;
-        let tree = Arc::new(ContextTree::new(name, entries, self.builder.contents(self.request))?);
+        let tree = Arc::new(ContextTree::new(
+            name,
+            entries,
+            self.builder.contents(self.request),
+            self.allowance,
+        )?);
         if let Some(step) = step {
             self.done(step, false);
         }
@@ -420,11 +437,12 @@ impl<'a> BuildJob<'a> {
 
     /// Fetches the missing contents under the given paths from the client.
     pub(crate) fn fetch(&self, tree: &dyn Tree, paths: &[&Path]) -> Result<()> {
-        let mut wanted = Vec::new();
+        let mut wanted = BTreeSet::new();
         for place in paths {
             tree.collect_missing(place, &mut wanted)?;
         }
-        let wanted: BTreeSet<Digest> = wanted.into_iter().collect();
+        let mut memory = self.allowance.reservation();
+        memory.grow(wanted.len() * REQUESTED_FILE_BYTES)?;
         let wanted: Vec<Digest> = wanted.into_iter().collect();
         if wanted.is_empty() {
             Ok(())
@@ -454,7 +472,7 @@ impl<'a> BuildJob<'a> {
             name: found.clone(),
             kept_from: 0,
         };
-        let mut copier = Copier::new(&view, CopyOptions::default(), self.cancel);
+        let mut copier = Copier::new(&view, CopyOptions::default(), self.allowance);
         if found.as_os_str().is_empty() {
             copier.copy(&*tree, &picked, "/")?;
         } else {
@@ -465,7 +483,7 @@ impl<'a> BuildJob<'a> {
 
     /// Resolves a path, including symlinks, within a mounted source.
     pub(crate) fn path_in(&self, root: &View, source: &Source, path: &str) -> Result<PathBuf> {
-        let tree = RootTree::new(root.clone(), format!("{source:?}"));
+        let tree = RootTree::new(root.clone(), format!("{source:?}"), self.allowance);
         resolve_existing(&tree, path)
     }
 
@@ -479,7 +497,7 @@ impl<'a> BuildJob<'a> {
             name: found,
             kept_from: 0,
         };
-        Copier::new(to, CopyOptions::default(), self.cancel).copy(&*tree, &picked, "/")
+        Copier::new(to, CopyOptions::default(), self.allowance).copy(&*tree, &picked, "/")
     }
 }
 

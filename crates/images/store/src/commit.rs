@@ -139,7 +139,12 @@ impl Store {
         let epoch = layer
             .epoch
             .map(|epoch| i64::try_from(epoch.0 / 1000).unwrap_or(i64::MAX));
-        let (hashed, extent) = write_layer(layer.upper, DiffMode::Commit { epoch }, HashingWriter::new(io::sink()))?;
+        let (hashed, extent) = write_layer(
+            layer.upper,
+            DiffMode::Commit { epoch },
+            lease.layer_meter(),
+            HashingWriter::new(io::sink()),
+        )?;
         let diff_id = hashed.digest();
         let chain = chain_id(layer.parent, diff_id);
         lease.retain(GcNode::Layer(chain))?;
@@ -212,7 +217,7 @@ impl Store {
         if let Some(blob) = self.blob_of(lease, &record, compression)? {
             return Ok(blob);
         }
-        let staged = self.pack(chain, &record, compression)?;
+        let staged = self.pack(lease, chain, &record, compression)?;
         lease.retain(GcNode::Blob(staged.digest))?;
         if self.blobs.size(staged.digest).is_none() {
             self.blobs.publish(&staged)?;
@@ -258,6 +263,7 @@ impl Store {
 
     fn pack(
         &self,
+        lease: &Lease,
         chain: Digest,
         record: &LayerRecord,
         compression: LayerCompression,
@@ -266,13 +272,14 @@ impl Store {
         let failed = |error| ImageError::io("compress", &dir)(error);
         let file = self.blobs.stage_writer()?;
         let (found, file) = match compression {
-            LayerCompression::None => write_hashed_tar(&dir, file)?,
+            LayerCompression::None => write_hashed_tar(lease, &dir, file)?,
             LayerCompression::Gzip => {
-                let (found, gzip) = write_hashed_tar(&dir, GzipWriter::new(file, GZIP_LEVEL).map_err(failed)?)?;
+                let (found, gzip) = write_hashed_tar(lease, &dir, GzipWriter::new(file, GZIP_LEVEL).map_err(failed)?)?;
                 (found, gzip.finish().map_err(failed)?)
             }
             LayerCompression::Zstd => {
-                let (found, zstd) = write_hashed_tar(&dir, zstd::Encoder::new(file, ZSTD_LEVEL).map_err(failed)?)?;
+                let (found, zstd) =
+                    write_hashed_tar(lease, &dir, zstd::Encoder::new(file, ZSTD_LEVEL).map_err(failed)?)?;
                 (found, zstd.finish().map_err(failed)?)
             }
         };
@@ -311,8 +318,8 @@ impl Store {
 }
 
 /// Writes the tar of a stored layer. Returns its digest and the sink.
-fn write_hashed_tar<W: Write>(dir: &Path, sink: W) -> Result<(Digest, W)> {
-    let (hashed, _) = write_layer(dir, DiffMode::ReadOnly, HashingWriter::new(sink))?;
+fn write_hashed_tar<W: Write>(lease: &Lease, dir: &Path, sink: W) -> Result<(Digest, W)> {
+    let (hashed, _) = write_layer(dir, DiffMode::ReadOnly, lease.layer_meter(), HashingWriter::new(sink))?;
     let digest = hashed.digest();
     Ok((digest, hashed.into_sink()))
 }

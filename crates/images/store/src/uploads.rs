@@ -169,11 +169,7 @@ impl Store {
         let mut hasher = Hasher::default();
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, &file);
         let size = io::copy(&mut reader, &mut hasher).map_err(ImageError::io("read", &path))?;
-        let upload = Arc::new(Mutex::new(Upload {
-            file,
-            hasher,
-            size,
-        }));
+        let upload = Arc::new(Mutex::new(Upload { file, hasher, size }));
         uploads.insert(id, Arc::clone(&upload));
         Ok(upload)
     }

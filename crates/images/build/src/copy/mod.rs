@@ -26,7 +26,7 @@ use gantry_sys::path::open_in_root;
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 
-use crate::cancel::Cancel;
+use crate::allowance::{Allowance, Reservation};
 use crate::error::{BuildError, Result};
 use crate::overlay::View;
 use crate::tree::{ExcludeRules, Node, NodeKind, SourceMatch, Tree, Visit, Walk};
@@ -120,9 +120,10 @@ impl CopyOptions {
 pub(crate) struct Copier<'a> {
     root: &'a View,
     options: CopyOptions,
-    cancel: &'a Cancel,
+    allowance: &'a Allowance,
     /// Destination of the first copy of each hard-linked file, by device and inode.
     linked: HashMap<(u64, u64), PathBuf>,
+    linked_memory: Reservation,
 }
 
 /// The type of an existing destination.
@@ -133,12 +134,13 @@ enum DestinationType {
 }
 
 impl<'a> Copier<'a> {
-    pub(crate) fn new(root: &'a View, options: CopyOptions, cancel: &'a Cancel) -> Self {
+    pub(crate) fn new(root: &'a View, options: CopyOptions, allowance: &'a Allowance) -> Self {
         Self {
             root,
             options,
-            cancel,
+            allowance,
             linked: HashMap::new(),
+            linked_memory: allowance.reservation(),
         }
     }
 
@@ -179,6 +181,7 @@ impl<'a> Copier<'a> {
 
     /// Opens a destination directory, creating it if needed.
     pub(crate) fn dir(&self, path: &Path) -> Result<Rc<OwnedFd>> {
+        self.allowance.charge_lookup(path)?;
         ensure_dir(self.root, path, self.options.owner).map(Rc::new)
     }
 
@@ -189,7 +192,7 @@ impl<'a> Copier<'a> {
         };
         let name = picked.name.file_name().unwrap_or(OsStr::new(""));
         if !node.is_dir() {
-            if self.options.excluded.excludes(Path::new(name)) {
+            if self.options.excluded.excludes(Path::new(name), self.allowance)? {
                 return Ok(());
             }
             let dest = self.file_destination(destination, name)?;
@@ -293,7 +296,6 @@ impl<'a> Copier<'a> {
         // Only the current directory is open; its parent is opened again on the way up.
         let mut dir = Rc::clone(top);
         while let Some(visit) = walk.step()? {
-            self.cancel.check()?;
             let (Visit::Entry(entry) | Visit::Leave(entry)) = &visit;
             let parent = entry.inside.parent().unwrap_or(Path::new(""));
             if matches!(visit, Visit::Leave(_)) {
@@ -304,7 +306,7 @@ impl<'a> Copier<'a> {
                 continue;
             }
             let excluded = &self.options.excluded;
-            if excluded.excludes(&entry.inside)
+            if excluded.excludes(&entry.inside, self.allowance)?
                 && !(entry.node.is_dir()
                     && excluded.has_exceptions()
                     && self.has_included_entries(tree, &entry.path, &entry.inside)?)
@@ -331,7 +333,11 @@ impl<'a> Copier<'a> {
                 if let Some(first) = node.link.and_then(|link| self.linked.get(&link)) {
                     return dest.link_to(self.root, first);
                 }
-                dest.write_file(tree.open(from)?, &self.options.meta(node, tree.attributes(from)?))?;
+                dest.write_file(
+                    tree.open(from)?,
+                    &self.options.meta(node, tree.attributes(from)?),
+                    self.allowance,
+                )?;
             }
             NodeKind::Link(target) => dest.create_symlink(target, &self.options.meta(node, Vec::new()))?,
             NodeKind::Special { format, device } => {
@@ -339,6 +345,7 @@ impl<'a> Copier<'a> {
             }
         }
         if let Some(link) = node.link {
+            self.linked_memory.add_path(&dest.path)?;
             self.linked.insert(link, dest.path);
         }
         Ok(())
@@ -348,7 +355,11 @@ impl<'a> Copier<'a> {
         let mut walk = Walk::new(tree, dir)?;
         while let Some(visit) = walk.step()? {
             let Visit::Entry(entry) = visit else { continue };
-            if !self.options.excluded.excludes(&inside.join(&entry.inside)) {
+            if !self
+                .options
+                .excluded
+                .excludes(&inside.join(&entry.inside), self.allowance)?
+            {
                 return Ok(true);
             }
             if entry.node.is_dir() {
@@ -369,6 +380,10 @@ impl<'a> Copier<'a> {
             mtime: now,
             link: None,
         };
-        dest.write_file(file.content.as_bytes(), &self.options.meta(&node, Vec::new()))
+        dest.write_file(
+            file.content.as_bytes(),
+            &self.options.meta(&node, Vec::new()),
+            self.allowance,
+        )
     }
 }

@@ -241,7 +241,7 @@ fn run_container(work: &BuildJob<'_>, plan: &LaunchPlan, log: &Path) -> Result<(
     let started = launch(&config.shim, plan);
     let handle = Handle::open(&plan.bundle, &config.layout)?;
     let exit = match started {
-        Ok(_) => Follower::new(log).and_then(|mut follower| follower.follow(&handle, work.cancel, &collect)),
+        Ok(_) => Follower::new(log).and_then(|mut follower| follower.follow(&handle, work.allowance, &collect)),
         Err(error) => Err(error.into()),
     };
     handle.kill_all()?;

@@ -94,7 +94,7 @@ pub(crate) fn run(
         .map(|mount| mount.target.clone())
         .chain(prepared.mount_targets())
         .collect();
-    let stubs = stubs::Stubs::before(&work.view(&lower, workspace)?, &targets)?;
+    let stubs = stubs::Stubs::before(&work.view(&lower, workspace)?, &targets, work.allowance)?;
     let upper = workspace.path()?.join("layer");
     let result = run_container(work, step, &plan, (&log, &upper));
     drop(prepared);
@@ -195,7 +195,7 @@ fn run_container(work: &BuildJob<'_>, step: u32, plan: &LaunchPlan, (log, upper)
     let handle = Handle::open(&plan.bundle, &work.builder.config.layout)?;
     let result = match started {
         Ok(_) => Follower::new(log).and_then(|mut follower| {
-            follower.follow(&handle, work.cancel, &|stream, text| work.log(step, stream, text))
+            follower.follow(&handle, work.allowance, &|stream, text| work.log(step, stream, text))
         }),
         Err(error) => Err(error.into()),
     };

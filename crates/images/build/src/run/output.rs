@@ -10,11 +10,14 @@ use gantry_runtime::{Handle, State};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 
+use crate::allowance::Allowance;
 use crate::cancel::Cancel;
 use crate::error::{BuildError, Result};
 
 /// Maximum size of a batch of output lines.
 const BATCH_BYTES: usize = 16 << 10;
+/// Work of decoding and forwarding a line, apart from its text, in the units of [`Allowance::charge`].
+const LINE_WORK: u64 = 1024;
 /// Interval for polling a container whose exit is not signaled.
 const POLL_INTERVAL_MS: u16 = 1000;
 
@@ -43,18 +46,16 @@ impl Follower {
         })
     }
 
-    /// Forwards output and returns the exit status. Kills the command if the build is cancelled.
-    pub(crate) fn follow(&mut self, handle: &Handle, cancel: &Cancel, log: &dyn Fn(u8, Vec<u8>)) -> Result<Exit> {
+    /// Forwards output and returns the exit status. After an error, the caller must kill the command.
+    pub(crate) fn follow(&mut self, handle: &Handle, allowance: &Allowance, log: &dyn Fn(u8, Vec<u8>)) -> Result<Exit> {
+        let cancel = allowance.cancel();
         loop {
             let state = handle.state()?;
-            self.forward(log)?;
+            self.forward(allowance, log)?;
             if let State::Exited(exit) = state {
                 return Ok(exit);
             }
-            if cancel.is_set() {
-                handle.kill_all()?;
-                return Err(BuildError::Cancelled);
-            }
+            cancel.check()?;
             self.wait(handle, cancel)?;
         }
     }
@@ -74,10 +75,12 @@ impl Follower {
         Ok(())
     }
 
-    fn forward(&mut self, log: &dyn Fn(u8, Vec<u8>)) -> Result<()> {
+    fn forward(&mut self, allowance: &Allowance, log: &dyn Fn(u8, Vec<u8>)) -> Result<()> {
         let mut batch: (u8, Vec<u8>) = (1, Vec::new());
         let path = self.reader.path().to_path_buf();
         while let Some(record) = self.reader.next_record().map_err(BuildError::io("read", &path))? {
+            // A command that prints faster than this loop reads never lets it reach the end.
+            allowance.charge(LINE_WORK + record.text.len() as u64)?;
             let stream = match record.stream {
                 Stream::Stdout => 1,
                 Stream::Stderr => 2,

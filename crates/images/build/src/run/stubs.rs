@@ -14,6 +14,7 @@ use gantry_sys::tree::file_type;
 use nix::fcntl::OFlag;
 use nix::sys::stat::{FileStat, Mode, SFlag, fstat};
 
+use crate::allowance::{Allowance, Reservation};
 use crate::error::{BuildError, Result};
 use crate::overlay::View;
 
@@ -26,20 +27,23 @@ pub(super) struct Stubs {
     missing: BTreeSet<PathBuf>,
     /// Existing parents of missing paths, with their original status.
     parents: Vec<(PathBuf, FileStat)>,
+    memory: Reservation,
 }
 
 impl Stubs {
     /// Records which targets and parent directories are missing from the tree.
-    pub(super) fn before(tree: &View, targets: &[PathBuf]) -> Result<Self> {
+    pub(super) fn before(tree: &View, targets: &[PathBuf], allowance: &Allowance) -> Result<Self> {
         let mut stubs = Self {
             missing: BTreeSet::new(),
             parents: Vec::new(),
+            memory: allowance.reservation(),
         };
         for target in targets {
             let is_hidden = HIDDEN
                 .iter()
                 .any(|hidden| target.starts_with(hidden) && target != Path::new(hidden));
             if !is_hidden {
+                allowance.charge_lookup(target)?;
                 stubs.record_missing(tree, target)?;
             }
         }
@@ -60,6 +64,7 @@ impl Stubs {
                         let stat = dir.and_then(fstat).map_err(BuildError::errno("stat", &parent))?;
                         self.parents.push((parent, stat));
                     }
+                    self.memory.add_path(&here)?;
                     self.missing.insert(here.clone());
                 }
                 Err(errno) => return Err(BuildError::errno("look up", &here)(errno)),

@@ -8,10 +8,15 @@ use std::sync::Arc;
 
 use gantry_model::build::{ContextEntry, ContextEntryKind};
 use gantry_model::{ApiError, Digest};
+use gantry_sys::tree::PATH_BYTES_MAX;
 
-use super::{Node, NodeKind, Tree};
+use super::{Listing, Node, NodeKind, Tree};
+use crate::allowance::{Allowance, Reservation};
 use crate::contents::Contents;
 use crate::error::Result;
+
+/// Estimated memory per entry, apart from its text.
+const NODE_BYTES: usize = 384;
 
 /// The file tree of a build context.
 pub(crate) struct ContextTree {
@@ -19,17 +24,26 @@ pub(crate) struct ContextTree {
     nodes: BTreeMap<PathBuf, Node>,
     names: BTreeMap<PathBuf, BTreeSet<OsString>>,
     contents: Arc<Contents>,
+    allowance: Allowance,
+    memory: Reservation,
 }
 
 impl ContextTree {
     /// Builds the tree from the client's untrusted list, rejecting paths that escape the root or whose parent is not a
     /// directory.
-    pub(crate) fn new(name: &str, entries: Vec<ContextEntry>, contents: Arc<Contents>) -> Result<Self> {
+    pub(crate) fn new(
+        name: &str,
+        entries: Vec<ContextEntry>,
+        contents: Arc<Contents>,
+        allowance: &Allowance,
+    ) -> Result<Self> {
         let mut tree = Self {
             name: name.to_string(),
             nodes: BTreeMap::from([(PathBuf::new(), root())]),
             names: BTreeMap::new(),
             contents,
+            allowance: allowance.clone(),
+            memory: allowance.reservation(),
         };
         for entry in entries {
             tree.insert(entry)?;
@@ -40,6 +54,15 @@ impl ContextTree {
     fn insert(&mut self, entry: ContextEntry) -> Result<()> {
         let path = PathBuf::from(&entry.path);
         let invalid = |reason: &str| ApiError::invalid(format!("context entry {:?}", entry.path), reason);
+        let target_bytes = match &entry.kind {
+            ContextEntryKind::Link { target } => target.len(),
+            ContextEntryKind::Dir | ContextEntryKind::File { .. } => 0,
+        };
+        if target_bytes > PATH_BYTES_MAX {
+            return Err(invalid("is a symlink whose target is too long").into());
+        }
+        self.allowance.charge_lookup(&path)?;
+        self.memory.grow(NODE_BYTES + 2 * entry.path.len() + target_bytes)?;
         let is_plain = path.components().all(|part| matches!(part, Component::Normal(_)));
         let (Some(name), Some(parent), true) = (path.file_name(), path.parent(), is_plain) else {
             return Err(invalid("is not a path inside the context").into());
@@ -87,16 +110,18 @@ const fn root() -> Node {
 }
 
 impl Tree for ContextTree {
+    fn allowance(&self) -> &Allowance {
+        &self.allowance
+    }
+
     fn node(&self, path: &Path) -> Result<Option<Node>> {
+        self.allowance.charge_lookup(path)?;
         Ok(self.nodes.get(path).cloned())
     }
 
-    fn names(&self, path: &Path) -> Result<Vec<OsString>> {
-        Ok(self
-            .names
-            .get(path)
-            .map(|names| names.iter().cloned().collect())
-            .unwrap_or_default())
+    fn names(&self, path: &Path) -> Result<Listing> {
+        let names = self.names.get(path).into_iter().flatten();
+        Listing::new(names.cloned().map(Ok), &self.allowance)
     }
 
     fn open(&self, path: &Path) -> Result<File> {
@@ -112,20 +137,24 @@ impl Tree for ContextTree {
         Ok(Vec::new())
     }
 
-    fn collect_missing(&self, path: &Path, into: &mut Vec<Digest>) -> Result<()> {
+    fn collect_missing(&self, path: &Path, into: &mut BTreeSet<Digest>) -> Result<()> {
         // In path order, a directory's descendants directly follow it.
-        for (_, node) in self
+        for (found, node) in self
             .nodes
             .range(path.to_path_buf()..)
             .take_while(|(found, _)| found.starts_with(path))
         {
+            self.allowance.charge_lookup(found)?;
             if let NodeKind::File {
                 size,
                 digest: Some(digest),
             } = node.kind
-                && !self.contents.has(digest, size)
+                && !into.contains(&digest)
             {
-                into.push(digest);
+                self.allowance.charge(size)?;
+                if !self.contents.has(digest, size) {
+                    into.insert(digest);
+                }
             }
         }
         Ok(())

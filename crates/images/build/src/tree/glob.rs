@@ -2,17 +2,13 @@
 //!
 //! As in BuildKit, each component is matched with Go's `filepath.Match`; `**` matches any number of directories.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use super::{Tree, Visit, Walk, resolve};
+use super::{Listing, Tree, Visit, Walk, resolve};
+use crate::allowance::Reservation;
 use crate::error::{BuildError, Result};
-
-/// Maximum estimated bytes of the paths that one source visits. Symlinks to directories and `**` multiply them with each component.
-const VISITED_BYTES_MAX: usize = 256 << 20;
-/// Estimated memory per path, apart from its text.
-const PATH_BYTES: usize = 64;
 
 /// A path matched by a source pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,37 +28,53 @@ impl SourceMatch {
     }
 }
 
+/// The paths that match the first components of a source. Symlinks to directories and `**` multiply them with each component.
+struct Candidates {
+    paths: Vec<PathBuf>,
+    memory: Reservation,
+}
+
+impl Candidates {
+    fn new(tree: &dyn Tree) -> Self {
+        Self {
+            paths: Vec::new(),
+            memory: tree.allowance().reservation(),
+        }
+    }
+
+    fn push(&mut self, path: PathBuf) -> Result<()> {
+        self.memory.add_path(&path)?;
+        self.paths.push(path);
+        Ok(())
+    }
+}
+
 /// Returns the paths matched by a source, sorted by name. A literal path must exist; a pattern may match nothing.
-pub(crate) fn pick(tree: &dyn Tree, source: &str) -> Result<Vec<SourceMatch>> {
+/// `memory` grows by the size of the result.
+pub(crate) fn pick(tree: &dyn Tree, source: &str, memory: &mut Reservation) -> Result<Vec<SourceMatch>> {
     let kept_from = source.find("/./").map_or(0, |at| parts(&source[..at]).len());
     let parts = parts(source);
-    let mut found = vec![PathBuf::new()];
-    let mut visited_bytes = 0;
+    let mut found = Candidates::new(tree);
+    found.push(PathBuf::new())?;
     for part in &parts {
-        let mut next: Vec<PathBuf> = Vec::new();
-        for place in found {
-            let known = next.len();
-            expand(tree, &place, part, &mut next)?;
-            visited_bytes += next[known..]
-                .iter()
-                .map(|path| path.as_os_str().len() + PATH_BYTES)
-                .sum::<usize>();
-            if visited_bytes > VISITED_BYTES_MAX {
-                return Err(BuildError::rejected(
-                    format!("{source:?} matches too many paths"),
-                    "use fewer wildcards, or copy the directory",
-                ));
-            }
+        let mut next = Candidates::new(tree);
+        for place in &found.paths {
+            tree.allowance().charge_lookup(place)?;
+            expand(tree, place, part, &mut next)?;
         }
-        next.sort();
-        next.dedup();
+        next.paths.sort();
+        next.paths.dedup();
         found = next;
     }
     let has_wildcards = parts.iter().any(|part| is_pattern(part));
     let mut picked = Vec::new();
-    for name in found {
+    for name in found.paths {
         match resolve(tree, &name, true)? {
-            Some(path) => picked.push(SourceMatch { path, name, kept_from }),
+            Some(path) => {
+                memory.add_path(&path)?;
+                memory.add_path(&name)?;
+                picked.push(SourceMatch { path, name, kept_from });
+            }
             None if has_wildcards => {}
             None => return Err(not_found(tree, source)),
         }
@@ -88,39 +100,40 @@ fn is_pattern(part: &str) -> bool {
     part.contains(['*', '?', '[', '\\'])
 }
 
-fn expand(tree: &dyn Tree, path: &Path, part: &str, next: &mut Vec<PathBuf>) -> Result<()> {
+fn expand(tree: &dyn Tree, path: &Path, part: &str, next: &mut Candidates) -> Result<()> {
     if part == "**" {
-        next.push(path.to_path_buf());
+        next.push(path.to_path_buf())?;
         return descend(tree, path, next);
     }
     if part == ".." {
-        next.push(path.parent().unwrap_or(Path::new("")).to_path_buf());
+        next.push(path.parent().unwrap_or(Path::new("")).to_path_buf())?;
         return Ok(());
     }
     if !is_pattern(part) {
-        next.push(path.join(part));
+        next.push(path.join(part))?;
         return Ok(());
     }
-    for name in names(tree, path)? {
+    for name in names(tree, path)?.into_iter().flatten() {
+        tree.allowance().charge((part.len() * name.len()) as u64)?;
         if matches(part.as_bytes(), name.as_bytes()) {
-            next.push(path.join(name));
+            next.push(path.join(name))?;
         }
     }
     Ok(())
 }
 
-fn names(tree: &dyn Tree, path: &Path) -> Result<Vec<OsString>> {
+fn names(tree: &dyn Tree, path: &Path) -> Result<Option<Listing>> {
     let Some(dir) = resolve(tree, path, true)? else {
-        return Ok(Vec::new());
+        return Ok(None);
     };
     match tree.node(&dir)? {
-        Some(node) if node.is_dir() => tree.names(&dir),
-        _ => Ok(Vec::new()),
+        Some(node) if node.is_dir() => tree.names(&dir).map(Some),
+        _ => Ok(None),
     }
 }
 
 /// Collects all descendant directories. Symlinks are not followed, since they may form cycles.
-fn descend(tree: &dyn Tree, path: &Path, next: &mut Vec<PathBuf>) -> Result<()> {
+fn descend(tree: &dyn Tree, path: &Path, next: &mut Candidates) -> Result<()> {
     let Some(dir) = resolve(tree, path, true)? else {
         return Ok(());
     };
@@ -132,7 +145,7 @@ fn descend(tree: &dyn Tree, path: &Path, next: &mut Vec<PathBuf>) -> Result<()> 
         if let Visit::Entry(entry) = visit
             && entry.node.is_dir()
         {
-            next.push(path.join(&entry.inside));
+            next.push(path.join(&entry.inside))?;
             walk.enter(&entry)?;
         }
     }

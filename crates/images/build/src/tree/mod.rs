@@ -10,12 +10,14 @@ mod glob;
 mod root;
 mod walk;
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::File;
 use std::path::{Component, Path, PathBuf};
 
 use gantry_model::Digest;
 
+use crate::allowance::{Allowance, Reservation};
 use crate::error::Result;
 
 pub(crate) use context::ContextTree;
@@ -67,13 +69,48 @@ impl Node {
     }
 }
 
+/// The sorted names of a directory, whose memory is reserved.
+pub(crate) struct Listing {
+    names: std::vec::IntoIter<OsString>,
+    _memory: Reservation,
+}
+
+impl Listing {
+    fn new(source: impl Iterator<Item = Result<OsString>>, allowance: &Allowance) -> Result<Self> {
+        let mut memory = allowance.reservation();
+        let mut names = Vec::new();
+        for name in source {
+            let name = name?;
+            allowance.charge_lookup(Path::new(&name))?;
+            memory.add_path(Path::new(&name))?;
+            names.push(name);
+        }
+        names.sort_unstable();
+        Ok(Self {
+            names: names.into_iter(),
+            _memory: memory,
+        })
+    }
+}
+
+impl Iterator for Listing {
+    type Item = OsString;
+
+    fn next(&mut self) -> Option<OsString> {
+        self.names.next()
+    }
+}
+
 /// A readable file tree.
 pub(crate) trait Tree: Send + Sync {
+    /// Returns the allowance of the build, which the tree charges for lookups and listings.
+    fn allowance(&self) -> &Allowance;
+
     /// Returns the entry at `path`, without following symlinks.
     fn node(&self, path: &Path) -> Result<Option<Node>>;
 
     /// Returns the sorted names in a directory.
-    fn names(&self, path: &Path) -> Result<Vec<OsString>>;
+    fn names(&self, path: &Path) -> Result<Listing>;
 
     /// Opens a file.
     fn open(&self, path: &Path) -> Result<File>;
@@ -82,7 +119,7 @@ pub(crate) trait Tree: Send + Sync {
     fn attributes(&self, path: &Path) -> Result<Vec<(OsString, Vec<u8>)>>;
 
     /// Collects the digests that must be fetched before the files under `path` can be opened.
-    fn collect_missing(&self, path: &Path, into: &mut Vec<Digest>) -> Result<()>;
+    fn collect_missing(&self, path: &Path, into: &mut BTreeSet<Digest>) -> Result<()>;
 
     /// Describes the tree for messages.
     fn description(&self) -> String;
@@ -106,6 +143,7 @@ pub(crate) fn resolve(tree: &dyn Tree, path: &Path, follow_last: bool) -> Result
         let is_last = pending.is_empty();
         match node.kind {
             NodeKind::Link(target) if !is_last || follow_last => {
+                tree.allowance().charge_lookup(&target)?;
                 links += 1;
                 if links > LINKS_MAX {
                     return Ok(None);

@@ -1,5 +1,6 @@
 //! A layered root file system, read through a descriptor. Lookups cannot escape the root.
 
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::os::fd::OwnedFd;
@@ -9,11 +10,12 @@ use std::rc::Rc;
 
 use gantry_archive::{EntryAt, Resolve, is_allowed_xattr};
 use gantry_model::Digest;
-use gantry_sys::path::open_in_root;
+use gantry_sys::path::{open_in_root, proc_path};
 use nix::fcntl::OFlag;
 use nix::sys::stat::{Mode, SFlag, fstat};
 
-use super::{Node, NodeKind, Tree};
+use super::{Listing, Node, NodeKind, Tree};
+use crate::allowance::Allowance;
 use crate::error::{BuildError, Result};
 use crate::overlay::View;
 
@@ -21,11 +23,16 @@ use crate::overlay::View;
 pub(crate) struct RootTree {
     view: View,
     description: String,
+    allowance: Allowance,
 }
 
 impl RootTree {
-    pub(crate) const fn new(view: View, description: String) -> Self {
-        Self { view, description }
+    pub(crate) fn new(view: View, description: String, allowance: &Allowance) -> Self {
+        Self {
+            view,
+            description,
+            allowance: allowance.clone(),
+        }
     }
 
     fn open_with(&self, path: &Path, flags: OFlag) -> Result<OwnedFd> {
@@ -34,7 +41,12 @@ impl RootTree {
 }
 
 impl Tree for RootTree {
+    fn allowance(&self) -> &Allowance {
+        &self.allowance
+    }
+
     fn node(&self, path: &Path) -> Result<Option<Node>> {
+        self.allowance.charge_lookup(path)?;
         let found = match open_in_root(&self.view, path, OFlag::O_PATH | OFlag::O_NOFOLLOW, Mode::empty()) {
             Ok(found) => found,
             Err(nix::Error::ENOENT | nix::Error::ENOTDIR) => return Ok(None),
@@ -69,9 +81,15 @@ impl Tree for RootTree {
         }))
     }
 
-    fn names(&self, path: &Path) -> Result<Vec<OsString>> {
+    fn names(&self, path: &Path) -> Result<Listing> {
         let dir = self.open_with(path, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW)?;
-        gantry_sys::tree::names(dir).map_err(BuildError::errno("list", path))
+        let entries = std::fs::read_dir(proc_path(&dir)).map_err(BuildError::io("list", path))?;
+        let names = entries.map(|entry| {
+            entry
+                .map(|entry| entry.file_name())
+                .map_err(BuildError::io("list", path))
+        });
+        Listing::new(names, &self.allowance)
     }
 
     fn open(&self, path: &Path) -> Result<File> {
@@ -88,7 +106,7 @@ impl Tree for RootTree {
         Ok(found)
     }
 
-    fn collect_missing(&self, _path: &Path, _into: &mut Vec<Digest>) -> Result<()> {
+    fn collect_missing(&self, _path: &Path, _into: &mut BTreeSet<Digest>) -> Result<()> {
         Ok(())
     }
 

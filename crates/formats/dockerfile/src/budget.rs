@@ -141,4 +141,32 @@ mod tests {
         let budget = Budget::new(LIMIT, LIMIT);
         assert!((0..60).any(|_| fails_with("", &budget, BudgetError::Bytes(LIMIT))));
     }
+
+    #[test]
+    fn references_to_stages_use_up_the_budget() {
+        let inherited = "ONBUILD COPY --from=$a a /\n".repeat(60) + &"FROM base\n".repeat(100);
+        assert!(fails_with(
+            &inherited,
+            &Budget::new(LIMIT, LIMIT),
+            BudgetError::Bytes(LIMIT)
+        ));
+        let copies = "COPY --from=later a /\n".repeat(80);
+        let forward = format!("{copies}FROM scratch AS later\n{copies}");
+        assert!(fails_with(
+            &forward,
+            &Budget::new(LIMIT, LIMIT),
+            BudgetError::Comparisons
+        ));
+    }
+
+    #[test]
+    fn the_parser_limits_what_precedes_the_budget() {
+        for (rest, message) in [
+            ("\nUSER a".repeat(20_000), "20000 instructions"),
+            (" <<a".repeat(257), "256 here-documents"),
+        ] {
+            let errors = crate::parse(&format!("FROM a\nRUN a{rest}")).expect_err("too many");
+            assert!(errors[0].message.contains(message), "{errors:?}");
+        }
+    }
 }

@@ -6,6 +6,12 @@ pub const TEXT_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of stages; resolving needs one configuration per stage.
 pub const STAGES_MAX: usize = 1000;
 
+/// Maximum instructions of a Dockerfile, and triggers of a base. A short one takes a hundred times its length once parsed.
+pub const INSTRUCTIONS_MAX: usize = 20_000;
+
+/// Maximum here-documents of one instruction; its line is searched for each.
+pub const HEREDOCS_MAX: usize = 256;
+
 /// Maximum length of an expanded value. Each self-reference (`ENV A=$A$A`) can double a value.
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
 

@@ -1,5 +1,7 @@
 //! Lint configuration and warning collection.
 
+use std::collections::BTreeSet;
+
 use crate::ast::{CheckOptions, Word};
 use crate::diagnostic::{Diagnostic, Rule, Span};
 use crate::limits::DIAGNOSTICS_MAX;
@@ -70,12 +72,11 @@ impl CheckOptions {
                 return Err(CheckOptionError::MissingValue(part.to_string()));
             };
             let value = value.trim();
-            let rules = || value.split(',').filter_map(|name| Rule::named(name.trim())).collect();
             match key.trim() {
                 "skip" if value == "all" => options.skip_all = true,
-                "skip" => options.skip = rules(),
+                "skip" => options.skip = distinct(named_rules(value)),
                 "experimental" if value == "all" => options.experimental_all = true,
-                "experimental" => options.experimental = rules(),
+                "experimental" => options.experimental = distinct(named_rules(value)),
                 "error" => match value.to_ascii_lowercase().as_str() {
                     "true" | "1" | "t" => options.error = true,
                     "false" | "0" | "f" => options.error = false,
@@ -94,11 +95,21 @@ impl CheckOptions {
 
     fn merged(mut self, own: Self) -> Self {
         self.skip_all |= own.skip_all;
-        self.skip.extend(own.skip);
+        self.skip = distinct(self.skip.into_iter().chain(own.skip));
         self.experimental_all |= own.experimental_all;
-        self.experimental.extend(own.experimental);
+        self.experimental = distinct(self.experimental.into_iter().chain(own.experimental));
         self
     }
+}
+
+fn named_rules(names: &str) -> impl Iterator<Item = Rule> {
+    names.split(',').filter_map(|name| Rule::named(name.trim()))
+}
+
+/// Drops repetitions, because the list is copied for each instruction and searched for each warning.
+fn distinct(rules: impl Iterator<Item = Rule>) -> Vec<Rule> {
+    let mut seen = BTreeSet::new();
+    rules.filter(|rule| seen.insert(*rule)).collect()
 }
 
 /// Returns an error if `# check=error=true` is set and there are warnings.
@@ -128,7 +139,7 @@ mod tests {
 
     #[test]
     fn parses_check_options() {
-        let options = CheckOptions::parse("skip=StageNameCasing, fromascasing;error=true").expect("valid");
+        let options = CheckOptions::parse("skip=StageNameCasing, fromascasing,FromAsCasing;error=true").expect("valid");
         assert_eq!(options.skip, [Rule::StageNameCasing, Rule::FromAsCasing]);
         assert!(options.error && !options.is_enabled(Rule::FromAsCasing) && options.is_enabled(Rule::UndefinedVar));
         assert!(!options.is_enabled(Rule::CopyIgnoredFile));

@@ -5,6 +5,7 @@ use crate::ast::Heredoc;
 use crate::budget::Budget;
 use crate::diagnostic::Diagnostic;
 use crate::expand::{Lexer, NoVariables, expand};
+use crate::limits::HEREDOCS_MAX;
 
 /// A `<<WORD` in a line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,6 +75,10 @@ pub(crate) fn read(
     line: &LogicalLine,
     lines: &mut Lines<'_>,
 ) -> Result<Vec<Heredoc>, Diagnostic> {
+    if markers.len() > HEREDOCS_MAX {
+        let message = format!("more than {HEREDOCS_MAX} here-documents in one instruction");
+        return Err(Diagnostic::error(line.span(0..line.text.len()), message));
+    }
     let mut documents = Vec::new();
     let mut searched = 0;
     for marker in markers {

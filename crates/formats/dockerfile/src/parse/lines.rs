@@ -8,6 +8,9 @@ use std::ops::Range;
 use crate::ast::Word;
 use crate::diagnostic::Span;
 
+/// Maximum characters of a [`Piece`]. Each word counts characters from the start of its piece, which is quadratic in a long one.
+const PIECE_CHARS_MAX: usize = 256;
+
 /// Physical lines, with the position of the next one.
 #[derive(Debug, Clone)]
 pub(crate) struct Lines<'t> {
@@ -100,6 +103,13 @@ impl LogicalLine {
     fn push(&mut self, text: &str, line: u32, column: u32) {
         let offset = self.text.len();
         self.pieces.push(Piece { offset, line, column });
+        for (count, (start, _)) in text.char_indices().enumerate().step_by(PIECE_CHARS_MAX).skip(1) {
+            self.pieces.push(Piece {
+                offset: offset + start,
+                line,
+                column: column.saturating_add(number(count)),
+            });
+        }
         self.text.push_str(text);
     }
 
@@ -222,5 +232,12 @@ mod tests {
         assert_eq!((keyword.line, keyword.column, keyword.end_column), (1, 3, 6));
         let all = line.span(0..line.text.len());
         assert_eq!((all.line, all.end_line), (1, 3));
+    }
+
+    #[test]
+    fn columns_continue_across_the_pieces_of_a_long_line() {
+        let line = join(&mut Lines::new(&"é".repeat(600)), '\\').expect("a line").line;
+        assert_eq!(line.pieces.len(), 3);
+        assert_eq!(line.position(2 * 599), (1, 600));
     }
 }

@@ -13,7 +13,7 @@ mod words;
 
 use crate::ast::{Dockerfile, Instruction, Kind, StageNode, Word};
 use crate::diagnostic::{Diagnostic, Span};
-use crate::limits::{DIAGNOSTICS_MAX, STAGES_MAX, TEXT_BYTES_MAX};
+use crate::limits::{DIAGNOSTICS_MAX, INSTRUCTIONS_MAX, STAGES_MAX, TEXT_BYTES_MAX};
 use crate::lint::Lints;
 use directives::DirectiveReader;
 use lines::{Lines, LogicalLine};
@@ -92,6 +92,11 @@ impl Reader {
                 comment(&mut comments, lines::trim_line_ending(physical), number);
             } else {
                 self.read_one(lines, std::mem::take(&mut comments));
+            }
+            if let Some(surplus) = self.instructions.get(INSTRUCTIONS_MAX) {
+                let message = format!("more than {INSTRUCTIONS_MAX} instructions");
+                self.errors.push(Diagnostic::error(surplus.span, message));
+                return;
             }
             if self.errors.len() >= DIAGNOSTICS_MAX {
                 return;

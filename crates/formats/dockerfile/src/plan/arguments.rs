@@ -155,7 +155,7 @@ pub(crate) fn proxies(build_args: &BTreeMap<String, String>) -> BTreeMap<String,
 /// Returns the build arguments that are neither declared nor predefined.
 pub(crate) fn unused(dockerfile: &Dockerfile, options: &PlanOptions, platform: &Values) -> BTreeSet<String> {
     let stages = dockerfile.stages.iter().flat_map(|stage| &stage.instructions);
-    let mut declared = BTreeSet::new();
+    let mut declared: BTreeSet<&str> = platform.names().collect();
     for instruction in dockerfile.arguments.iter().chain(stages) {
         if let Kind::Arg(arguments) = &instruction.kind {
             declared.extend(arguments.iter().map(|argument| argument.name.text.as_str()));
@@ -163,10 +163,7 @@ pub(crate) fn unused(dockerfile: &Dockerfile, options: &PlanOptions, platform: &
     }
     let is_unused = |name: &&String| {
         let upper = name.to_ascii_uppercase();
-        !declared.contains(name.as_str())
-            && platform.get(name).is_none()
-            && !PROXIES.contains(&upper.as_str())
-            && !BUILDER.contains(&name.as_str())
+        !declared.contains(name.as_str()) && !PROXIES.contains(&upper.as_str()) && !BUILDER.contains(&name.as_str())
     };
     options.build_args.keys().filter(is_unused).cloned().collect()
 }

@@ -46,6 +46,7 @@ impl PlanContext {
         lints.enter(&text.from.comments);
         let mut stage = self.placeholder_stage(index);
         let single = |error| vec![error];
+        self.charge_platform(&stage).map_err(single)?;
         stage.platform = self.platform_of(text, lints).map_err(single)?;
         stage.base = self.base(text, before, lints).map_err(single)?;
         if let Base::Stage(base) = stage.base {
@@ -54,10 +55,16 @@ impl PlanContext {
                 stage.platform = base.platform.clone();
             }
         }
+        self.charge_platform(&stage).map_err(single)?;
         if !matches!(stage.base, Base::Context { replaces: true, .. }) {
             self.collect_sources(index, before, &mut stage)?;
         }
         Ok(stage)
+    }
+
+    /// Charges for a stage's copy of a platform, which it may have inherited without an expansion.
+    fn charge_platform(&self, stage: &Stage) -> Result<(), Diagnostic> {
+        Ok(self.options.budget.charge_copy(&stage.platform)?)
     }
 
     /// Returns a placeholder for a stage whose base is unresolved, so that later stages keep their indices.
@@ -76,6 +83,7 @@ impl PlanContext {
     }
 
     fn base(&self, text: &StageNode, before: &[Stage], lints: &mut Lints) -> Result<Base, Diagnostic> {
+        self.charge_context_search()?;
         let word = &text.base.base;
         let expansion = self.expand_global(word, lints)?;
         if let Some(name) = text.base.name.as_ref().map(|name| name.text.to_lowercase())
@@ -177,6 +185,7 @@ impl PlanContext {
         let expansion = expand(lexer, &word.text, &self.globals.values, &self.options.budget);
         let expansion = expansion.map_err(|error| Diagnostic::error(word.span, error.to_string()))?;
         let names = self.globals.names();
+        self.options.budget.charge_bytes(names.len() * size_of::<&str>())?;
         for unknown in expansion.unmatched.iter().filter(|name| !names.contains(name.as_str())) {
             self.options.budget.charge_suggestion(unknown, names.len())?;
             let near = nearest(unknown, names.iter().copied());

@@ -122,6 +122,7 @@ impl Resolver<'_> {
                         "--checksum conflicts with the checksum in the URL",
                     ));
                 }
+                self.graph.budget().charge_bytes(checksum.len())?;
                 git.checksum = Some(checksum.clone());
             }
             return Ok(AddSource::Git(git));

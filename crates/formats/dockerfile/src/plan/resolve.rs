@@ -15,7 +15,7 @@ use crate::budget::BudgetError;
 use crate::config::{Config, PATH_DEFAULT};
 use crate::diagnostic::{Diagnostic, Rule, Span};
 use crate::expand::{Lexer, expand};
-use crate::limits::DIAGNOSTICS_MAX;
+use crate::limits::{DIAGNOSTICS_MAX, INSTRUCTIONS_MAX};
 use crate::lint::Lints;
 use crate::operation::{CreateDir, History, Network, Operation, Run, Script, Security, Source, Step};
 use crate::parse::{marker, parse_trigger};
@@ -119,6 +119,10 @@ impl Graph {
 }
 
 fn read_triggers(triggers: &[String], span: Span) -> Result<Vec<Instruction>, Vec<Diagnostic>> {
+    if triggers.len() > INSTRUCTIONS_MAX {
+        let message = format!("the base image has more than {INSTRUCTIONS_MAX} ONBUILD triggers");
+        return Err(vec![Diagnostic::error(span, message)]);
+    }
     let read = |text: &String| {
         parse_trigger(text, TRIGGER_ESCAPE, span).map_err(|mut error| {
             error.message = format!("the base image's ONBUILD trigger '{text}': {}", error.message);
@@ -229,6 +233,9 @@ impl<'g> Resolver<'g> {
         self.graph
             .budget()
             .charge_search(self.arguments.len() * self.name_count())?;
+        // The search for proxies copies the name of each build argument.
+        let name_bytes: usize = self.graph.shared.options.build_args.keys().map(String::len).sum();
+        self.graph.budget().charge_bytes(name_bytes)?;
         let history = format!("RUN {}{} # buildkit", self.arguments_for_history(), args.join(" "));
         let run = Run {
             args,

@@ -9,8 +9,12 @@ use super::base::{SCRATCH, is_named};
 use super::mounts::{from_of, invalid};
 use super::{Base, PlanContext, Stage};
 use crate::ast::{Instruction, Kind};
+use crate::budget::BudgetError;
 use crate::diagnostic::{Diagnostic, Span};
 use crate::operation::Source;
+
+/// Cost of parsing a byte of an instruction or of a reference again, in character comparisons.
+const PARSE_COMPARISONS: usize = 16;
 
 impl PlanContext {
     /// Collects the stage's sources, including those of `ONBUILD` triggers in its base stage.
@@ -24,10 +28,17 @@ impl PlanContext {
         let own = self.dockerfile.stages[index].instructions.iter();
         let mut references: Vec<(String, Span)> = own.flat_map(referenced_sources).collect();
         if let Base::Stage(base) = stage.base {
-            references.extend(self.triggers(base.0 as usize).flat_map(referenced_sources));
+            for trigger in self.triggers(base.0 as usize) {
+                let charged = self.options.budget.charge_copy(trigger);
+                charged.map_err(|error| vec![Diagnostic::from(error).at(stage.span)])?;
+                references.extend(referenced_sources(trigger));
+            }
         }
         for (name, span) in references {
-            match self.source(&name, index, before) {
+            let source = self.source(&name, index, before);
+            let charged = self.options.budget.charge_copy(&source);
+            charged.map_err(|error| vec![Diagnostic::from(error).at(span)])?;
+            match source {
                 Ok(Source::Stage(id)) => {
                     stage.needs.insert(id);
                 }
@@ -81,9 +92,11 @@ impl PlanContext {
         if lower == SCRATCH {
             return Ok(Source::Scratch);
         }
+        self.charge_context_search()?;
         if let Some(context) = self.named_context(name) {
             return Ok(Source::Named(context));
         }
+        self.options.budget.charge_suggestion(name, before.len())?;
         name.parse::<ImageReference>().map(Source::Image).map_err(|error| {
             let names = before.iter().map(|stage| stage.name.as_str());
             invalid(format!("'{name}' is not an earlier stage or a valid image: {error}"))
@@ -91,15 +104,21 @@ impl PlanContext {
         })
     }
 
+    /// Charges for parsing the names of all contexts as image references.
+    pub(crate) fn charge_context_search(&self) -> Result<(), BudgetError> {
+        let bytes: usize = self.options.named_contexts.iter().map(String::len).sum();
+        self.options.budget.charge_comparisons(bytes * PARSE_COMPARISONS)
+    }
+
     /// Rejects references to the current stage or a later one.
     fn reject_forward_reference(&self, name: &str, index: usize) -> Result<(), Diagnostic> {
-        let Some(later) = self.stage_named(name).filter(|later| *later >= index) else {
+        let Some(later) = self.stage_named(name)?.filter(|later| *later >= index) else {
             return Ok(());
         };
         if later == index {
             return Err(invalid(format!("stage '{name}' depends on itself")));
         }
-        if self.reaches(later, index, &mut BTreeSet::new()) {
+        if self.reaches(later, index, &mut BTreeSet::new())? {
             let own = self.name_of(index);
             let help = "move the shared files into a third stage before both".to_string();
             return Err(invalid(format!("circular dependency between stages '{own}' and '{name}'")).help(help));
@@ -109,15 +128,11 @@ impl PlanContext {
         Err(invalid(format!("stage '{name}' is defined later, on line {line}")).help(help))
     }
 
-    fn stage_named(&self, name: &str) -> Option<usize> {
+    fn stage_named(&self, name: &str) -> Result<Option<usize>, BudgetError> {
         let stages = &self.dockerfile.stages;
-        stages.iter().rposition(|stage| {
-            stage
-                .base
-                .name
-                .as_ref()
-                .is_some_and(|own| own.text.to_lowercase() == name)
-        })
+        self.options.budget.charge_search(stages.len() * name.len())?;
+        let mut names = stages.iter().map(|stage| stage.base.name.as_ref());
+        Ok(names.rposition(|own| own.is_some_and(|own| own.text.eq_ignore_ascii_case(name))))
     }
 
     fn name_of(&self, index: usize) -> String {
@@ -126,25 +141,29 @@ impl PlanContext {
     }
 
     /// Whether stage `from` transitively depends on stage `to`, judging only by names.
-    fn reaches(&self, from: usize, to: usize, seen: &mut BTreeSet<usize>) -> bool {
+    fn reaches(&self, from: usize, to: usize, seen: &mut BTreeSet<usize>) -> Result<bool, BudgetError> {
         let mut waiting = vec![from];
         while let Some(stage) = waiting.pop() {
             if stage == to {
-                return true;
+                return Ok(true);
             }
             if !seen.insert(stage) {
                 continue;
             }
             let text = &self.dockerfile.stages[stage];
+            let bytes: usize = text.instructions.iter().map(|instruction| instruction.text.len()).sum();
+            self.options.budget.charge_comparisons(bytes * PARSE_COMPARISONS)?;
             let base = text.base.base.text.to_lowercase();
             let names = text
                 .instructions
                 .iter()
                 .flat_map(referenced_sources)
                 .map(|(name, _)| name.to_lowercase());
-            waiting.extend(names.chain([base]).filter_map(|name| self.stage_named(&name)));
+            for name in names.chain([base]) {
+                waiting.extend(self.stage_named(&name)?);
+            }
         }
-        false
+        Ok(false)
     }
 }
 

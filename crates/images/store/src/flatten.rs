@@ -19,6 +19,11 @@ use crate::diff::write_entries;
 use crate::error::{ImageError, Result};
 use crate::store::Store;
 
+/// Maximum estimated memory for the paths of an image: about 1.5 million.
+const PATHS_BYTES_MAX: usize = 256 << 20;
+/// Estimated memory per path, apart from its text.
+const PATH_OVERHEAD_BYTES: usize = 96;
+
 /// Maps each visible path to the index of the layer that provides it.
 type VisiblePaths = BTreeMap<Vec<u8>, usize>;
 
@@ -26,21 +31,22 @@ impl Store {
     /// Writes the image's files as one uncompressed tar. The output is deterministic.
     ///
     /// # Errors
-    /// Fails if the image is missing or cannot be unpacked, or if `sink` fails.
+    /// Fails if the image is missing, has too many files or cannot be unpacked, or if `sink` fails.
     pub fn export(&self, digest: Digest, sink: impl Write) -> Result<()> {
         let layers: Vec<PathBuf> = self.unpack(digest)?;
         let mut visible = VisiblePaths::new();
+        let mut path_bytes = 0;
         // The base layer is last in the list.
         for (number, layer) in layers.iter().enumerate().rev() {
-            apply_layer(&mut visible, layer, number).map_err(ImageError::io("read", layer))?;
+            apply_layer(&mut visible, layer, number, &mut path_bytes).map_err(ImageError::io("read", layer))?;
         }
         let entries = visible.iter().map(|(path, number)| (path.as_slice(), *number));
         write_entries(&layers, entries, sink).map(drop)
     }
 }
 
-/// Applies a layer on top of the lower ones.
-fn apply_layer(visible: &mut VisiblePaths, layer: &Path, number: usize) -> io::Result<()> {
+/// Applies a layer on top of the lower ones, and adds the memory of its new paths to `path_bytes`.
+fn apply_layer(visible: &mut VisiblePaths, layer: &Path, number: usize, path_bytes: &mut usize) -> io::Result<()> {
     let mut pending = vec![Vec::new()];
     while let Some(dir) = pending.pop() {
         for entry in fs::read_dir(layer.join(std::ffi::OsStr::from_bytes(&dir)))? {
@@ -51,6 +57,15 @@ fn apply_layer(visible: &mut VisiblePaths, layer: &Path, number: usize) -> io::R
                 path.push(b'/');
             }
             path.extend_from_slice(entry.file_name().as_bytes());
+            path.shrink_to_fit();
+            if !visible.contains_key(&path) {
+                *path_bytes += PATH_OVERHEAD_BYTES + path.len();
+            }
+            if *path_bytes > PATHS_BYTES_MAX {
+                return Err(io::Error::other(
+                    "the image has too many files to flatten; use `gantry image save`",
+                ));
+            }
             if kind.is_dir() {
                 if is_opaque(&entry.path())? {
                     hide_below(visible, &path);
@@ -88,5 +103,23 @@ fn is_opaque(path: &Path) -> io::Result<bool> {
         Ok(length) => Ok(&value[..length] == b"y"),
         Err(rustix::io::Errno::NODATA | rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::RANGE) => Ok(false),
         Err(error) => Err(error.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_paths_count_against_the_limit() {
+        let layer = tempfile::tempdir().unwrap();
+        fs::write(layer.path().join("a"), "").unwrap();
+        let mut visible = VisiblePaths::new();
+        let mut path_bytes = PATHS_BYTES_MAX - PATH_OVERHEAD_BYTES - 1;
+        for number in 0..2 {
+            apply_layer(&mut visible, layer.path(), number, &mut path_bytes).unwrap();
+        }
+        fs::write(layer.path().join("b"), "").unwrap();
+        assert!(apply_layer(&mut visible, layer.path(), 2, &mut path_bytes).is_err());
     }
 }

@@ -8,6 +8,7 @@ use gantry_model::{DurationMs, ReplicaId};
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{RData, RecordType};
 
+use super::decode::DECODED_BYTES_MAX;
 use super::responder::{Query, Transport};
 
 /// Maximum number of entries: about 300 KiB at 300 bytes each.
@@ -30,7 +31,8 @@ pub(super) struct Key {
 
 #[derive(Debug)]
 struct Entry {
-    reply: Message,
+    /// Encoded, because a decoded record takes many times its size.
+    reply: Box<[u8]>,
     stored_at: DurationMs,
     expires_at: DurationMs,
 }
@@ -63,7 +65,7 @@ impl Cache {
         if entry.expires_at.0 <= now.0 {
             return None;
         }
-        let mut reply = entry.reply.clone();
+        let mut reply = Message::from_vec(&entry.reply).ok()?;
         let age = u32::try_from(now.0.saturating_sub(entry.stored_at.0) / 1000).unwrap_or(u32::MAX);
         let records = reply.answers.iter_mut().chain(&mut reply.authorities);
         for record in records.chain(&mut reply.additionals) {
@@ -80,11 +82,14 @@ impl Cache {
         let (Some(key), Some(seconds)) = (Key::of(query), lifetime_seconds(&reply)) else {
             return;
         };
+        let Some(bytes) = reply.to_vec().ok().filter(|bytes| bytes.len() <= DECODED_BYTES_MAX) else {
+            return;
+        };
         if self.entries.len() >= ENTRIES_MAX && !self.entries.contains_key(&key) {
             self.evict(now);
         }
         let entry = Entry {
-            reply,
+            reply: bytes.into(),
             stored_at: now,
             expires_at: DurationMs(now.0 + u64::from(seconds) * 1000),
         };
@@ -205,5 +210,15 @@ mod tests {
         assert_eq!(cache.entries.len(), ENTRIES_MAX);
         let newest = query(&format!("name{}.example.", ENTRIES_MAX + 49));
         assert!(cache.get(&newest, DurationMs(2_000)).is_some());
+    }
+
+    #[test]
+    fn a_large_response_is_not_cached() {
+        let mut cache = Cache::default();
+        let query = query("example.org.");
+        let mut large = reply(&query, Some(30));
+        large.answers = vec![large.answers[0].clone(); 200];
+        cache.put(&query, large, DurationMs(0));
+        assert!(cache.entries.is_empty());
     }
 }

@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use super::broker::{Broker, SocketKind};
 use super::cache::Cache;
 use super::responder::{Query, Transport};
-use super::{read_framed, write_framed};
+use super::{decode, read_framed, write_framed};
 
 /// Timeout per resolver. glibc allows 5 s, but by then its clients would have given up on this server.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -256,7 +256,7 @@ async fn exchange_udp(query: &Query, packet: &[u8], id: u16, socket: &UdpSocket)
 }
 
 fn validate_reply(query: &Query, bytes: &[u8], id: u16) -> Option<Reply> {
-    let message = Message::from_vec(bytes).ok()?;
+    let message = decode::response(bytes)?;
     let metadata = &message.metadata;
     let is_response = metadata.id == id && metadata.message_type == MessageType::Response;
     // Names are compared case-insensitively, because some resolvers change the case.

@@ -8,6 +8,7 @@
 mod broker;
 mod cache;
 mod datagrams;
+mod decode;
 mod forward;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;

@@ -9,14 +9,14 @@ use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query as Q
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, PTR, SRV};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 
+use super::decode::{self, HEADER_BYTES};
+
 /// TTL of responses. Short, so that clients soon stop using a removed replica.
 const TTL_SECONDS: u32 = 5;
 /// Maximum UDP response size, below any reasonable MTU (DNS flag day 2020).
 const UDP_BYTES_MAX: u16 = 1232;
 /// Maximum length of a chain of aliases in the cluster domain, which may be a loop.
 const ALIASES_MAX: usize = 8;
-/// Size of the DNS message header (RFC 1035, 4.1.1).
-const HEADER_BYTES: usize = 12;
 
 /// The transport that a query arrived on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,7 +62,7 @@ impl Query {
         if packet.len() < HEADER_BYTES || packet[2] & 0x80 != 0 {
             return None;
         }
-        let message = Message::from_vec(packet).unwrap_or_else(|_| {
+        let message = decode::query(packet).unwrap_or_else(|| {
             let id = u16::from_be_bytes([packet[0], packet[1]]);
             Message::new(id, MessageType::Query, OpCode::Query)
         });
@@ -77,6 +77,14 @@ impl Query {
 
     /// Returns what the client is sent, given the response to this query. Stub resolvers do not follow a CNAME themselves.
     pub(super) fn client_reply(&self, response: Vec<u8>) -> Vec<u8> {
+        match self.alias.as_deref() {
+            Some(alias) if response.len() > decode::DECODED_BYTES_MAX => alias.original.servfail(),
+            Some(_) | None => self.with_aliases(response),
+        }
+    }
+
+    /// Like [`Self::client_reply`], for a response that is small or that this server has built.
+    fn with_aliases(&self, response: Vec<u8>) -> Vec<u8> {
         let Some(Alias { original, records }) = self.alias.as_deref() else {
             return response;
         };
@@ -228,7 +236,7 @@ impl Responder {
         query.own_servers = zone.own_servers(source).cloned();
         query.alias = Some(Box::new(Alias { original, records }));
         match record {
-            Some(record) => Decision::Reply(query.client_reply(self.reply(zone, source, &query, record))),
+            Some(record) => Decision::Reply(query.with_aliases(self.reply(zone, source, &query, record))),
             None => Decision::Forward(query),
         }
     }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use gantry_model::{DurationMs, ReplicaId};
 use hickory_proto::op::{Message, ResponseCode};
+use hickory_proto::rr::rdata::opt::EdnsCode;
 use hickory_proto::rr::{RData, RecordType};
 
 use super::decode::DECODED_BYTES_MAX;
@@ -26,6 +27,7 @@ pub(super) struct Key {
     kind: u16,
     dnssec: Option<bool>,
     checking_disabled: bool,
+    recursion_desired: bool,
     transport: Transport,
 }
 
@@ -44,15 +46,21 @@ pub(super) struct Cache {
 }
 
 impl Key {
-    /// Returns `None` if the question section is empty.
+    /// Returns `None` if the question section is empty, or the client asks for the response for a subnet of its choice (RFC 7871).
     pub(super) fn of(query: &Query) -> Option<Self> {
         let question = query.message.queries.first()?;
+        if let Some(edns) = &query.message.edns
+            && edns.option(EdnsCode::Subnet).is_some()
+        {
+            return None;
+        }
         Some(Self {
             owner: query.owner(),
             name: question.name().to_lowercase().to_ascii(),
             kind: question.query_type().into(),
             dnssec: query.message.edns.as_ref().map(|edns| edns.flags().dnssec_ok),
             checking_disabled: query.message.metadata.checking_disabled,
+            recursion_desired: query.message.metadata.recursion_desired,
             transport: query.transport,
         })
     }
@@ -136,8 +144,9 @@ fn negative_seconds(reply: &Message) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hickory_proto::op::{MessageType, OpCode, Query as Question};
+    use hickory_proto::op::{Edns, MessageType, OpCode, Query as Question};
     use hickory_proto::rr::rdata::A;
+    use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsOption};
     use hickory_proto::rr::{Name, Record};
 
     fn query(name: &str) -> Query {
@@ -220,5 +229,18 @@ mod tests {
         large.answers = vec![large.answers[0].clone(); 200];
         cache.put(&query, large, DurationMs(0));
         assert!(cache.entries.is_empty());
+    }
+
+    #[test]
+    fn the_options_of_one_client_do_not_change_the_response_for_others() {
+        let mut query = query("example.org.");
+        let plain = Key::of(&query);
+        query.message.metadata.recursion_desired ^= true;
+        assert_ne!(Key::of(&query), plain);
+        let mut edns = Edns::new();
+        let subnet = ClientSubnet::new("192.0.2.0".parse().unwrap(), 24, 0);
+        edns.options_mut().insert(EdnsOption::Subnet(subnet));
+        query.message.set_edns(edns);
+        assert_eq!(Key::of(&query), None);
     }
 }

@@ -22,12 +22,18 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use crate::server_tls::ClientPolicy;
 use crate::snapshot::IngressSnapshot;
 
+/// Maximum size of a chain or a key in PEM. It is above the 100 KiB of DER that OpenSSL accepts from a peer.
+const PEM_BYTES_MAX: usize = 144 << 10;
+
 /// An error in a certificate secret.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
     /// The certificate chain is not valid PEM.
     #[error("failed to parse the PEM certificate chain")]
     Certificates(#[source] rustls_pki_types::pem::Error),
+    /// The chain or the key is too large.
+    #[error("the PEM data exceeds {PEM_BYTES_MAX} bytes: remove the certificates that are not in the chain")]
+    TooLarge,
     /// The PEM data contains no certificate.
     #[error("no certificate found in the PEM data")]
     NoCertificate,
@@ -61,6 +67,9 @@ pub(crate) struct Certificate {
 
 impl Certificate {
     fn parse(chain: &[u8], key: &[u8]) -> Result<Self, CertificateError> {
+        if chain.len().max(key.len()) > PEM_BYTES_MAX {
+            return Err(CertificateError::TooLarge);
+        }
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain).collect();
         let chain = chain.map_err(CertificateError::Certificates)?;
         let names = AltNames::of(chain.first().ok_or(CertificateError::NoCertificate)?);
@@ -121,6 +130,10 @@ pub struct Certificates {
     /// For the default rules. The hosts without a certificate pass TLS through.
     by_host: HashMap<HostPattern, Option<Arc<Certificate>>>,
     loaded: HashMap<Versions, Arc<Certificate>>,
+    /// One copy of each chain, with however many secrets of its key the rules combine it.
+    by_chain: HashMap<Option<DataId>, Arc<Certificate>>,
+    /// These would otherwise be parsed again for each rule at every update.
+    invalid: HashMap<Versions, Arc<LoadError>>,
     policies: HashMap<ClientValidation, Arc<ClientPolicy>>,
 }
 
@@ -205,16 +218,39 @@ impl Certificates {
         previous: &Self,
         snapshot: &IngressSnapshot,
         tls: &IngressTls,
-    ) -> Result<Option<Arc<Certificate>>, LoadError> {
+    ) -> Result<Option<Arc<Certificate>>, Arc<LoadError>> {
         if tls.acme.is_some() && tls.secret.id.is_none() {
             return Ok(None);
         }
         let certificate = match self.of(tls).or_else(|| previous.of(tls)) {
             Some(certificate) => Arc::clone(certificate),
-            None => Arc::new(Certificate::load(snapshot, &tls.secret, tls.key.as_ref())?),
+            None => Arc::new(self.parse(previous, snapshot, tls)?),
         };
+        let certificate = Arc::clone(self.by_chain.entry(tls.secret.id).or_insert(certificate));
         self.loaded.insert(versions(tls), Arc::clone(&certificate));
         Ok(Some(certificate))
+    }
+
+    /// Parses a certificate, unless it is known to be invalid.
+    fn parse(
+        &mut self,
+        previous: &Self,
+        snapshot: &IngressSnapshot,
+        tls: &IngressTls,
+    ) -> Result<Certificate, Arc<LoadError>> {
+        let key = versions(tls);
+        let error = match self.invalid.get(&key).or_else(|| previous.invalid.get(&key)) {
+            Some(known) => Arc::clone(known),
+            None => match Certificate::load(snapshot, &tls.secret, tls.key.as_ref()) {
+                Ok(certificate) => return Ok(certificate),
+                Err(error) => Arc::new(error),
+            },
+        };
+        // A missing secret may yet arrive.
+        if matches!(*error, LoadError::Invalid(_)) {
+            self.invalid.insert(key, Arc::clone(&error));
+        }
+        Err(error)
     }
 
     /// Adds a PEM certificate chain and key for a host of the default rules. The first certificate added for a host wins.
@@ -241,5 +277,54 @@ impl Certificates {
     pub(crate) fn policy(&self, validation: &ClientValidation) -> Arc<ClientPolicy> {
         let known = self.policies.get(validation).cloned();
         known.unwrap_or_else(|| Arc::new(ClientPolicy::new(Some(validation))))
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use gantry_model::spec::DataKind;
+    use gantry_model::{Bytes64, Name, Timestamp};
+
+    use super::*;
+
+    pub(crate) fn add_secret(snapshot: &mut IngressSnapshot, text: &str) -> SecretRef {
+        let id = DataId(snapshot.secrets.len() as u64 + 1);
+        let name = Name::new("shop").unwrap();
+        let record = DataRecord {
+            id,
+            kind: DataKind::Secret,
+            namespace: name.clone(),
+            name: name.clone(),
+            version: 1,
+            data: Arc::new([("key".to_string(), Bytes64(text.into()))].into()),
+            binary_keys: Vec::new(),
+            labels: Default::default(),
+            created_at: Timestamp(0),
+        };
+        snapshot.secrets.insert(id, Arc::new(record));
+        SecretRef {
+            id: Some(id),
+            ..SecretRef::new(name)
+        }
+    }
+
+    #[test]
+    fn a_chain_is_stored_once_and_an_invalid_key_is_parsed_once() {
+        let created = rcgen::generate_simple_self_signed(["a.test".to_string()]).unwrap();
+        let mut snapshot = IngressSnapshot::default();
+        let mut tls = IngressTls::from_secret(add_secret(&mut snapshot, &created.cert.pem()));
+        let mut empty = Certificates::default();
+        let mut all = Certificates::default();
+        let mut loaded = Vec::new();
+        for _ in 0..2 {
+            tls.key = Some(add_secret(&mut snapshot, &created.signing_key.serialize_pem()));
+            loaded.push(all.load(&empty, &snapshot, &tls).unwrap().unwrap());
+        }
+        assert!(Arc::ptr_eq(&loaded[0], &loaded[1]));
+        tls.key = Some(add_secret(&mut snapshot, "no key"));
+        let (Err(first), Err(second)) = (all.load(&empty, &snapshot, &tls), empty.load(&all, &snapshot, &tls)) else {
+            panic!("the key was accepted");
+        };
+        assert!(Arc::ptr_eq(&first, &second));
     }
 }

@@ -6,7 +6,9 @@ use std::error::Error;
 use std::sync::{Arc, OnceLock};
 
 use gantry_model::object::DataRecord;
-use gantry_model::spec::{HttpRequest, IngressRule, Matcher, Precedence, Protections, RegexError, WorkError};
+use gantry_model::spec::{
+    HttpRequest, IngressRule, Matcher, Precedence, Protections, RegexError, SecretRef, WorkError,
+};
 use hyper::StatusCode;
 
 use crate::backend_tls::BackendTlsError;
@@ -18,6 +20,9 @@ use crate::filters::{FilterError, Filters};
 use crate::protection::{Basic, BasicSettingsError};
 use crate::snapshot::IngressSnapshot;
 use crate::work::Work;
+
+/// The memory of parsed users for each byte of a file with the shortest lines.
+const USER_BYTES_FACTOR: u64 = 6;
 
 /// Why a rule is not served.
 #[derive(Debug, thiserror::Error)]
@@ -35,8 +40,8 @@ enum RuleError {
     #[error("authentication service {0}: {1}")]
     AuthenticationServiceTls(String, Box<BackendTlsError>),
     #[error(
-        "its namespace has used up its share of this node's memory for regular expressions; use prefixes or exact values, \
-         delete unused rules of any namespace, or give the node more memory"
+        "its namespace has used up its share of this node's memory for regular expressions and secrets; use prefixes, exact values \
+         or smaller secrets, delete unused rules of any namespace, or give the node more memory"
     )]
     NoRoom,
 }
@@ -48,8 +53,10 @@ pub(crate) struct Rule {
     pub(crate) precedence: Precedence,
     /// If set, every request is answered with this status, and every connection is closed.
     pub(crate) refusal: Option<StatusCode>,
-    /// Whether the node had no room for its regular expressions.
+    /// Whether the node had no room for its regular expressions or secrets.
     pub(crate) lacks_room: bool,
+    /// See [`parsed_secret_bytes`].
+    pub(crate) secret_bytes: u64,
     /// The most that it adds to the heads of a request and its response, in bytes.
     pub(crate) header_bytes: u64,
     /// Why the rule could not be compiled.
@@ -105,6 +112,7 @@ impl Rule {
             precedence: spec.precedence(setting.source.clone(), index),
             refusal: refusal.map(|status| StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)),
             lacks_room: false,
+            secret_bytes: parsed_secret_bytes(spec, snapshot),
             header_bytes: header_bytes(spec, filters.as_ref(), &backends),
             error,
             backends: Backends::new(backends, &setting.source, previous.map(|previous| &previous.backends)),
@@ -124,6 +132,7 @@ impl Rule {
             precedence: spec.precedence(setting.source.clone(), index),
             refusal: Some(StatusCode::SERVICE_UNAVAILABLE),
             lacks_room: true,
+            secret_bytes: 0,
             header_bytes: 0,
             error: Some(Box::new(RuleError::NoRoom)),
             backends: Backends::new(Vec::new(), &setting.source, None),
@@ -214,6 +223,27 @@ impl Authentication {
             service => Ok(Some(Box::new(Self { basic, service }))),
         }
     }
+}
+
+/// Iterates over the secrets of which a rule parses a copy of its own: all but its certificate, which comes first and is shared.
+pub(crate) fn parsed_secrets(spec: &IngressRule) -> impl Iterator<Item = &SecretRef> {
+    spec.secrets()
+        .skip(spec.tls.as_ref().map_or(0, |tls| tls.secrets().count()))
+}
+
+/// Estimates the memory of those copies. Thousands of rules can name one large secret.
+pub(crate) fn parsed_secret_bytes(spec: &IngressRule, snapshot: &IngressSnapshot) -> u64 {
+    let users = spec.protections.basic.as_ref().and_then(|basic| basic.secret.as_ref());
+    let mut total = 0;
+    for reference in parsed_secrets(spec) {
+        let Ok(record) = secret(snapshot, reference) else {
+            continue;
+        };
+        let bytes: usize = record.data.iter().map(|(key, value)| key.len() + value.0.len()).sum();
+        let factor = if Some(reference) == users { USER_BYTES_FACTOR } else { 1 };
+        total += factor * bytes as u64;
+    }
+    total
 }
 
 fn header_bytes(spec: &IngressRule, filters: Option<&Filters>, backends: &[Backend]) -> u64 {

@@ -18,7 +18,7 @@ use crate::backends::{Backend, Setting};
 use crate::budget::Account;
 use crate::index::Index;
 use crate::namespaces::Namespaces;
-use crate::rule::Rule;
+use crate::rule::{Rule, parsed_secret_bytes, parsed_secrets};
 use crate::scope::Scope;
 use crate::snapshot::{IngressSnapshot, SnapshotDelta};
 use crate::stats::{ResponseCounts, RouteReport};
@@ -466,7 +466,7 @@ fn compile(
             let previous = known.get_mut(&match_of(spec)).and_then(Vec::pop);
             let compile = || Rule::compile(spec, &setting, index, snapshot, previous);
             let compiled = if placements.is_empty() {
-                compile_within(&mut room, spec, compile)
+                compile_within(&mut room, spec, snapshot, compile)
             } else {
                 // It shares the expressions of the first placement.
                 previous.filter(|first| !first.lacks_room).map(|_| compile())
@@ -482,21 +482,30 @@ fn compile(
     placements
 }
 
-/// Compiles a rule and subtracts its regular expressions from `room`. Once a rule does not fit, no further expression is compiled.
-fn compile_within(room: &mut u64, spec: &IngressRule, compile: impl FnOnce() -> Arc<Rule>) -> Option<Arc<Rule>> {
-    if *room == 0 && !spec.expressions().is_empty() {
+/// Compiles a rule and subtracts its regular expressions and secrets from `room`. Once a rule does not fit, no further one is parsed.
+fn compile_within(
+    room: &mut u64,
+    spec: &IngressRule,
+    snapshot: &IngressSnapshot,
+    compile: impl FnOnce() -> Arc<Rule>,
+) -> Option<Arc<Rule>> {
+    if *room == 0 && (!spec.expressions().is_empty() || parsed_secrets(spec).next().is_some()) {
+        return None;
+    }
+    if parsed_secret_bytes(spec, snapshot) > *room {
+        *room = 0;
         return None;
     }
     let rule = compile();
-    let rest = room.checked_sub(rule.expression_bytes());
+    let rest = room.checked_sub(rule.expression_bytes() + rule.secret_bytes);
     *room = rest.unwrap_or(0);
     rest.map(|_| rule)
 }
 
-/// Returns the memory of an owner's regular expressions, which its placements share.
+/// Returns the memory of an owner's regular expressions and parsed secrets, which its placements share.
 fn expression_bytes(placements: &[Placement]) -> u64 {
     let rules = placements.first().into_iter().flat_map(|placement| &placement.rules);
-    rules.map(|rule| rule.expression_bytes()).sum()
+    rules.map(|rule| rule.expression_bytes() + rule.secret_bytes).sum()
 }
 
 fn setting_of(placements: &[Placement]) -> Option<&Setting> {
@@ -530,5 +539,40 @@ fn setting(
         is_attached: listener.is_some(),
         transport: own.map_or(Protocol::Tcp, |listener| listener.protocol.transport()),
         client_certificate: gateway.and_then(|gateway| gateway.backend_client_certificate.clone()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gantry_model::Timestamp;
+    use gantry_model::spec::BasicAuth;
+
+    use super::*;
+    use crate::certificates::tests::add_secret;
+
+    #[test]
+    fn the_copies_of_a_secret_count_for_its_namespace() {
+        let mut table = Table::with_expression_bytes(1000);
+        let users = add_secret(&mut table.snapshot, "ada:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=");
+        let mut rule = IngressRule::new(HostPattern::Any, PathPattern::all(), None);
+        rule.protections.basic = Some(BasicAuth {
+            secret: Some(users),
+            ..BasicAuth::default()
+        });
+        let route = RouteAssignment {
+            id: ServiceId(1),
+            namespace: "shop".parse().unwrap(),
+            name: "web".parse().unwrap(),
+            created_at: Timestamp(0),
+            attachments: Vec::new(),
+            rules: vec![rule; 5],
+            challenges: BTreeMap::new(),
+        };
+        let table = table.updated(SnapshotDelta {
+            routes: vec![Arc::new(route)],
+            ..SnapshotDelta::default()
+        });
+        assert_eq!(table.problems().len(), 3);
+        assert_eq!(table.namespaces.expression_bytes, 480);
     }
 }

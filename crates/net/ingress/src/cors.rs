@@ -11,6 +11,9 @@ use hyper::header::{
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method};
 
+/// Maximum length of an origin, which is parsed for each pattern. A host has at most 253 bytes (RFC 1035).
+const ORIGIN_BYTES_MAX: usize = 512;
+
 /// Returns whether a browser asks for the permission to send another request.
 pub(crate) fn is_preflight(request: &Parts) -> bool {
     let has = |name: HeaderName| request.headers.contains_key(name);
@@ -72,6 +75,9 @@ fn list(items: &[impl std::borrow::Borrow<str>]) -> Option<HeaderValue> {
 
 /// Returns whether an origin matches one of [`Cors::origins`].
 fn matches(pattern: &str, origin: &str) -> bool {
+    if origin.len() > ORIGIN_BYTES_MAX {
+        return false;
+    }
     let (Some((scheme, host, port)), Some((own_scheme, own_host, own_port))) = (split(origin), split(pattern)) else {
         return pattern == "*";
     };
@@ -122,5 +128,13 @@ mod tests {
         ] {
             assert_eq!(matches(pattern, origin), expected, "{pattern} {origin}");
         }
+    }
+
+    #[test]
+    fn an_oversized_origin_matches_nothing() {
+        assert!(!matches(
+            "https://*",
+            &format!("https://{}", "a".repeat(ORIGIN_BYTES_MAX))
+        ));
     }
 }

@@ -174,7 +174,7 @@ impl Rule {
     /// Returns whether a request for one of the rule's hosts matches.
     pub(crate) fn matches(&self, request: &impl HttpRequest, work: &Work<'_>) -> Result<bool, WorkError> {
         match &self.matcher {
-            Some(matcher) => matcher.matches(request, &work.meter(&self.setting.source.namespace)),
+            Some(matcher) => work.meter(&self.setting.source.namespace).matches(matcher, request),
             None => Ok(true),
         }
     }

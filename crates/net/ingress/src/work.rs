@@ -9,10 +9,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use gantry_model::Name;
-use gantry_model::spec::{Meter, REQUEST_STEPS_MAX, StepBudget, WorkError};
+use gantry_model::spec::{HttpRequest, Matcher, Meter, REQUEST_STEPS_MAX, StepBudget, WorkError};
 
-/// The steps of a cheap request: five expressions of 40 states with a path of 100 bytes.
+/// The steps of a cheap request: about five expressions of 40 states with a path of 100 bytes.
 const CHEAP_STEPS: u64 = 20_000;
+/// The steps for comparing a rule's host, path and method. Any number of rules can differ only in the method.
+const RULE_STEPS: u64 = 16;
 /// A namespace may take this fraction of a worker's time.
 const SHARE_DIVISOR: u64 = 4;
 /// How far a namespace may be ahead of its share, in microseconds: 100 ms of work.
@@ -82,12 +84,26 @@ pub(crate) struct NamespaceMeter<'a> {
     namespace: &'a Name,
 }
 
+impl NamespaceMeter<'_> {
+    /// Returns whether a request matches a rule.
+    pub(crate) fn matches(&self, matcher: &Matcher, request: &impl HttpRequest) -> Result<bool, WorkError> {
+        if self.is_cheap(RULE_STEPS) {
+            return self.run(RULE_STEPS, || matcher.matches(request, self))?;
+        }
+        // The whole comparison is timed, so its parts are not.
+        self.run(RULE_STEPS, || matcher.matches(request, &self.request.steps))?
+    }
+
+    fn is_cheap(&self, steps: u64) -> bool {
+        REQUEST_STEPS_MAX - self.request.steps.remaining() + steps <= CHEAP_STEPS
+    }
+}
+
 impl Meter for NamespaceMeter<'_> {
     fn run<T>(&self, steps: u64, work: impl FnOnce() -> T) -> Result<T, WorkError> {
         let budget = &self.request.steps;
-        let is_cheap = REQUEST_STEPS_MAX - budget.remaining() + steps <= CHEAP_STEPS;
         match self.request.shares {
-            Some(shares) if !is_cheap => shares.run(self.namespace, || budget.run(steps, work))?,
+            Some(shares) if !self.is_cheap(steps) => shares.run(self.namespace, || budget.run(steps, work))?,
             Some(_) | None => budget.run(steps, work),
         }
     }
@@ -96,6 +112,8 @@ impl Meter for NamespaceMeter<'_> {
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
+
+    use gantry_model::spec::{HostPattern, IngressRule, PathPattern, PlainRequest};
 
     use super::*;
 
@@ -117,5 +135,19 @@ mod tests {
         assert_eq!(request(&shares, "other", many, || ()), Ok(()));
         now_us.set(400_000);
         assert_eq!(request(&shares, "busy", many, || ()), Ok(()));
+    }
+
+    #[test]
+    fn a_long_scan_of_plain_rules_needs_the_share() {
+        let namespace = Name::new("busy").unwrap();
+        let shares = Shares::new(Rc::new(|| 0_u64));
+        shares.covered_at_us.borrow_mut().insert(namespace.clone(), u64::MAX);
+        let matcher = IngressRule::new(HostPattern::Any, PathPattern::all(), None)
+            .matcher()
+            .unwrap();
+        let work = Work::new(&shares);
+        let meter = work.meter(&namespace);
+        let refused = (0..CHEAP_STEPS).find(|_| meter.matches(&matcher, &PlainRequest::default()).is_err());
+        assert_eq!(refused, Some(CHEAP_STEPS / RULE_STEPS));
     }
 }

@@ -142,7 +142,9 @@ impl Guard<'_> {
             let common = &self.worker.common;
             let verifier = common.protection.verifier(&*common.env);
             let client = self.request.client_info.address;
-            admission.edits = match basic.check(verifier, &self.request.parts.headers, client).await {
+            let namespace = &self.rule.setting.source.namespace;
+            let headers = &self.request.parts.headers;
+            admission.edits = match basic.check(verifier, namespace, headers, client).await {
                 Ok(edits) => edits,
                 Err(BasicError::Unauthorized) => {
                     let mut response = text(StatusCode::UNAUTHORIZED, "a valid user name and password are required");

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use aws_lc_rs::hmac;
@@ -26,7 +26,7 @@ use crate::snapshot::IngressSnapshot;
 
 /// Maximum number of passwords that a node hashes at once.
 const HASHERS: usize = 2;
-/// The number of queues, among which the clients are spread. Each has one place in the queue for the hashers.
+/// The number of queues, among which the clients of a namespace are spread. Each has one place in the namespace's queue.
 const QUEUES: usize = 256;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of remembered credentials, of 32 bytes each.
@@ -95,6 +95,7 @@ impl Basic {
     pub(crate) async fn check(
         &self,
         verifier: &Verifier,
+        namespace: &Name,
         headers: &HeaderMap,
         client: IpAddr,
     ) -> Result<HeaderEdits, BasicError> {
@@ -103,7 +104,7 @@ impl Basic {
         let hash = own
             .or_else(|| self.users.values().next())
             .ok_or(BasicError::Unauthorized)?;
-        if !verifier.verify(hash, password, client).await? || own.is_none() {
+        if !verifier.verify(hash, password, namespace, client).await? || own.is_none() {
             return Err(BasicError::Unauthorized);
         }
         let mut edits = HeaderEdits::default();
@@ -130,13 +131,20 @@ fn credentials(headers: &HeaderMap) -> Option<(String, Vec<u8>)> {
     Some((String::from_utf8(parts.next()?.to_vec()).ok()?, parts.next()?.to_vec()))
 }
 
+/// The requests of one namespace that wait for a hasher.
+struct Queues {
+    clients: Vec<tokio::sync::Mutex<()>>,
+    /// Its one place in the queue for the hashers. Its editors choose the cost of a hash.
+    place: tokio::sync::Mutex<()>,
+}
+
 /// Verifies the passwords of all rules of a node.
 pub(crate) struct Verifier {
     key: hmac::Key,
     /// The HMACs of the pairs of hash and password that match. A changed password has another hash, so no entry goes stale.
     verified: Mutex<HashSet<Vec<u8>>>,
     hasher: RandomState,
-    queues: Vec<tokio::sync::Mutex<()>>,
+    queues: Mutex<BTreeMap<Name, Weak<Queues>>>,
     hashers: Arc<Semaphore>,
 }
 
@@ -148,23 +156,48 @@ impl Verifier {
             key: hmac::Key::new(hmac::HMAC_SHA256, &key),
             verified: Mutex::default(),
             hasher: RandomState::new(),
-            queues: std::iter::repeat_with(tokio::sync::Mutex::default)
-                .take(QUEUES)
-                .collect(),
+            queues: Mutex::default(),
             hashers: Arc::new(Semaphore::new(HASHERS)),
         }
     }
 
-    async fn verify(&self, hash: &Hash, password: Vec<u8>, client: IpAddr) -> Result<bool, BasicError> {
+    fn queues_of(&self, namespace: &Name) -> Arc<Queues> {
+        let mut all = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(queues) = all.get(namespace).and_then(Weak::upgrade) {
+            return queues;
+        }
+        let queues = Arc::new(Queues {
+            clients: std::iter::repeat_with(tokio::sync::Mutex::default)
+                .take(QUEUES)
+                .collect(),
+            place: tokio::sync::Mutex::default(),
+        });
+        all.retain(|_, other| other.strong_count() > 0);
+        all.insert(namespace.clone(), Arc::downgrade(&queues));
+        queues
+    }
+
+    async fn verify(
+        &self,
+        hash: &Hash,
+        password: Vec<u8>,
+        namespace: &Name,
+        client: IpAddr,
+    ) -> Result<bool, BasicError> {
         let pair = [hash.text.as_bytes(), password.as_slice()].join(&b':');
         let tag = hmac::sign(&self.key, &pair).as_ref().to_vec();
         let verified = || self.verified.lock().unwrap_or_else(PoisonError::into_inner);
         if verified().contains(&tag) {
             return Ok(true);
         }
+        let queues = self.queues_of(namespace);
         // A client that guesses passwords delays mostly itself.
-        let queue = &self.queues[self.hasher.hash_one(client_key(client)) as usize % QUEUES];
-        let waiting = async { (queue.lock().await, Arc::clone(&self.hashers).acquire_owned().await) };
+        let queue = &queues.clients[self.hasher.hash_one(client_key(client)) as usize % QUEUES];
+        let waiting = async {
+            let turn = queue.lock().await;
+            let _place = queues.place.lock().await;
+            (turn, Arc::clone(&self.hashers).acquire_owned().await)
+        };
         let Ok((_turn, Ok(permit))) = tokio::time::timeout(QUEUE_TIMEOUT, waiting).await else {
             return Err(BasicError::Overloaded);
         };
@@ -187,5 +220,36 @@ impl Verifier {
             verified.insert(tag);
         }
         Ok(is_valid)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_backlog_of_one_namespace_takes_one_place() {
+        let verifier = Verifier::new(&gantry_env::System);
+        let users = htpasswd::parse("ada:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=").unwrap();
+        let [busy, other] = ["busy", "other"].map(|name| Name::new(name).unwrap());
+        let running = verifier.hashers.acquire_many(HASHERS as u32).await.unwrap();
+        let mut backlog = Vec::new();
+        for host in 0..8_u8 {
+            let client = IpAddr::from([192, 0, 2, host]);
+            let mut request = Box::pin(verifier.verify(&users["ada"], Vec::new(), &busy, client));
+            assert!(
+                request
+                    .as_mut()
+                    .poll(&mut Context::from_waker(Waker::noop()))
+                    .is_pending()
+            );
+            backlog.push(request);
+        }
+        drop(running);
+        let client = IpAddr::from([192, 0, 2, 1]);
+        let verified = verifier.verify(&users["ada"], b"secret".to_vec(), &other, client).await;
+        assert_eq!(verified.ok(), Some(true));
     }
 }

@@ -11,7 +11,7 @@ use gantry_model::object::{ImageRequest, PreparationState, PreparedImage};
 use gantry_model::spec::ContainerSpec;
 use gantry_model::{DurationMs, Name};
 use gantry_rpc::task::JoinSetExt;
-use tokio::sync::Semaphore;
+use gantry_rpc::turns::Turns;
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::drivers::ImageProgress;
@@ -19,6 +19,9 @@ use crate::node::context::Shared;
 
 /// Images that are prepared at the same time. They share the link and the disk with the replicas that serve.
 const PARALLEL_MAX: usize = 3;
+
+/// How many of those one namespace may have, so that the rollouts of others do not wait for its backlog.
+const NAMESPACE_PARALLEL_MAX: usize = PARALLEL_MAX - 1;
 
 /// The wait after the first failure. It doubles up to [`RETRY_DELAY_MAX`].
 const RETRY_DELAY_FIRST: DurationMs = DurationMs::secs(2);
@@ -31,7 +34,7 @@ const ATTEMPTS_BEFORE_FAILURE: u32 = 4;
 pub(super) struct ImagePreparer {
     requested: BTreeMap<(Name, String), (ImageRequest, AbortHandle)>,
     tasks: JoinSet<()>,
-    permits: Arc<Semaphore>,
+    permits: Arc<Turns>,
 }
 
 impl ImagePreparer {
@@ -39,7 +42,7 @@ impl ImagePreparer {
         Self {
             requested: BTreeMap::new(),
             tasks: JoinSet::new(),
-            permits: Arc::new(Semaphore::new(PARALLEL_MAX)),
+            permits: Arc::new(Turns::new(PARALLEL_MAX, NAMESPACE_PARALLEL_MAX)),
         }
     }
 
@@ -73,7 +76,7 @@ fn key_of(request: &ImageRequest) -> (Name, String) {
 }
 
 /// Tries until the image is ready.
-async fn prepare(shared: Arc<Shared>, request: ImageRequest, permits: Arc<Semaphore>) {
+async fn prepare(shared: Arc<Shared>, request: ImageRequest, permits: Arc<Turns>) {
     let mut delay = RETRY_DELAY_FIRST;
     let mut attempts = 0;
     while let Err(failure) = fetch_with_reports(&shared, &request, &permits).await {
@@ -99,7 +102,7 @@ fn progress(shared: &Shared, request: &ImageRequest) -> Option<ImageProgress> {
     shared.drivers.images.progress(request.digest.parse().ok()?)
 }
 
-async fn fetch_with_reports(shared: &Shared, request: &ImageRequest, permits: &Semaphore) -> Result<(), Failure> {
+async fn fetch_with_reports(shared: &Shared, request: &ImageRequest, permits: &Turns) -> Result<(), Failure> {
     let started_at = shared.clock.now();
     let mut fetching = std::pin::pin!(fetch(shared, request, permits));
     loop {
@@ -115,13 +118,13 @@ async fn fetch_with_reports(shared: &Shared, request: &ImageRequest, permits: &S
     }
 }
 
-async fn fetch(shared: &Shared, request: &ImageRequest, permits: &Semaphore) -> Result<(), Failure> {
+async fn fetch(shared: &Shared, request: &ImageRequest, permits: &Turns) -> Result<(), Failure> {
     let container = ContainerSpec {
         image: request.image.clone(),
         image_digest: Some(request.digest.clone()),
         ..ContainerSpec::default()
     };
-    let _permit = permits.acquire().await.expect("the semaphore is never closed");
+    let _permit = permits.acquire(request.namespace.as_str()).await;
     shared
         .drivers
         .images

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use gantry_leader::admission::resources;
 use gantry_leader::dispatch::{EndpointStatus, Overlaps, common_assignment};
 use gantry_model::assignment::{Assignment, AssignmentKey};
-use gantry_model::resource::{Kind, ResourceKey, Spec};
+use gantry_model::resource::{Attachment, Kind, ResourceKey, Spec};
 use gantry_model::spec::ResolvedBackend;
 use gantry_model::{DurationMs, NodeId, ServiceId};
 
@@ -126,4 +126,24 @@ fn endpoint_status_says_why_a_route_leads_nowhere() {
         let status = cluster.route_status(id);
         assert!(status.ends_with(expected), "{status}");
     }
+}
+
+#[test]
+fn the_copies_of_rules_share_one_limit() {
+    let mut cluster = Cluster::with_two_colors();
+    let [first, second] = ["shop/a", "shop/b"].map(|qualified| {
+        let mut resource = route(qualified, "shop.test", "web");
+        let Spec::Route(spec) = &mut resource.spec else {
+            panic!("it is a route")
+        };
+        spec.rules = vec![spec.rules[0].clone(); 200];
+        spec.attachments.extend((0..200).map(|number| Attachment {
+            namespace: super::name("shop"),
+            gateway: super::name("edge"),
+            listener: format!("http-{number}"),
+        }));
+        cluster.store(&resource, true)
+    });
+    first.expect("it is within the limit");
+    assert!(second.expect_err("both exceed it").reason.contains("copies of rules"));
 }

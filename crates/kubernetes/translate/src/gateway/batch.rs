@@ -34,6 +34,7 @@ impl<'a> Batch<'a> {
         let admitted = resources::put_derived(self.write.state(), self.write.env, derived)?;
         if let Some(written) = Claimant::of_resource(&admitted.resource) {
             policy::check_isolation(self.write.state(), written.namespace, &[written])?;
+            policy::check_attachments(self.write.state(), written.namespace, &[written])?;
             policy::check_expressions(self.write.state(), written.namespace, &[written])?;
             policy::check_derived_ports(self.write.state(), written)?;
         }

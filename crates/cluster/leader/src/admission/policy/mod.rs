@@ -20,6 +20,7 @@
 //! unchanged. One that consumes something limited, or that relies on the level `privileged`, also stores the settings again as they
 //! are. Of two such transactions only the first commits, and the second is decided again.
 
+mod attachments;
 mod data_size;
 mod expressions;
 mod isolation;
@@ -45,6 +46,7 @@ use level::{configured_level, namespace_key};
 use pod_security::violations;
 
 use super::unchanged;
+pub use attachments::check as check_attachments;
 pub use expressions::check as check_expressions;
 pub use isolation::{check as check_isolation, has_listener_host, others as other_isolated};
 pub use level::{is_privileged, raise_levels, raised_for, reset_level};
@@ -187,6 +189,7 @@ impl NamespaceCheck<'_> {
             data_size::check(state, namespace, &writes.data, ops)?;
         }
         must_serialize |= self.relies_on_privileged_level();
+        must_serialize |= attachments::check(state, namespace, &claimants)?;
         must_serialize |= expressions::check(state, namespace, &claimants)?;
         if !self.may_take_shared_resources() {
             must_serialize |= shares::check(state, namespace, &claimants)?;

@@ -16,6 +16,8 @@ use crate::ByteSize;
 
 /// Maximum size of each automaton of an expression, in bytes.
 const AUTOMATON_BYTES_MAX: usize = 64 << 10;
+/// Maximum length of an expression, in bytes. Parsing takes about 300 times as much memory, before any other limit applies.
+const TEXT_BYTES_MAX: usize = 4096;
 /// The cache of a lazy DFA besides the size of its expression: about 50 states, each for one character of a path.
 const CACHE_BYTES_MIN: usize = 16 << 10;
 /// The structures of an expression that the library does not count.
@@ -35,6 +37,8 @@ enum RegexErrorKind {
     TooLarge { limit: usize },
     #[error("has more than {GROUPS_MAX} groups; write (?:...) for those that the replacement does not use")]
     TooManyGroups,
+    #[error("is longer than {TEXT_BYTES_MAX} bytes")]
+    TooLong,
 }
 
 /// The error for an invalid regular expression.
@@ -76,12 +80,15 @@ struct Compiled {
 /// Compiles a regular expression that matches bytes; classes such as `\w` contain only ASCII.
 ///
 /// # Errors
-/// Fails if the syntax is invalid, the automaton exceeds 64 KiB, or more than 64 groups would be captured.
+/// Fails if the syntax is invalid, the text exceeds 4 KiB or the automaton 64 KiB, or more than 64 groups would be captured.
 pub fn compile_regex(text: &str, scope: RegexScope) -> Result<Expression, RegexError> {
     let invalid = |cause| RegexError {
-        text: text.to_string(),
+        text: crate::limits::truncate(text, TEXT_BYTES_MAX).to_string(),
         cause,
     };
+    if text.len() > TEXT_BYTES_MAX {
+        return Err(invalid(RegexErrorKind::TooLong));
+    }
     // Compiled alone first, because `a)|(b` would escape the anchors.
     let dfa_bytes = CACHE_BYTES_MIN + build(text, scope, 0).map_err(invalid)?.memory_usage();
     let source = match scope {
@@ -120,12 +127,19 @@ const fn captures_for(scope: RegexScope) -> WhichCaptures {
 
 /// Counts the states of an expression that [`build`] has accepted. A [`Regex`] does not expose its automaton.
 fn count_states(source: &str, scope: RegexScope) -> Result<usize, RegexErrorKind> {
-    let config = NFA::config().utf8(false).which_captures(captures_for(scope));
+    // The limit is needed again: `build` makes no automaton for an expression that reduces to literals.
+    let config = NFA::config()
+        .nfa_size_limit(Some(AUTOMATON_BYTES_MAX))
+        .utf8(false)
+        .which_captures(captures_for(scope));
     let built = NFA::compiler()
         .syntax(syntax_for(scope))
         .configure(config)
         .build(source);
-    let automaton = built.map_err(|error| RegexErrorKind::Syntax(error.to_string()))?;
+    let automaton = built.map_err(|error| match error.size_limit() {
+        Some(limit) => RegexErrorKind::TooLarge { limit },
+        None => RegexErrorKind::Syntax(error.to_string()),
+    })?;
     // An alternation is one state, but a search follows each of its branches.
     let states = automaton.states().iter().map(|state| match state {
         State::Union { alternates } => alternates.len(),
@@ -275,6 +289,14 @@ mod tests {
         let either = compiled("a|b", RegexScope::Whole);
         assert_eq!(either.is_match(b"b", &StepBudget::default()), Ok(true));
         assert_eq!(either.is_match(b"ab", &StepBudget::default()), Ok(false));
+    }
+
+    #[test]
+    fn neither_parsing_nor_counting_states_is_unlimited() {
+        let counted = count_states("(a{100}){100}", RegexScope::Anywhere);
+        assert!(matches!(counted, Err(RegexErrorKind::TooLarge { .. })), "{counted:?}");
+        let error = compile_regex(&"(?:)".repeat(TEXT_BYTES_MAX), RegexScope::Whole).expect_err("too long");
+        assert_eq!(error.cause, RegexErrorKind::TooLong);
     }
 
     #[test]

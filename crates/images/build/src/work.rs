@@ -244,7 +244,8 @@ impl<'a> BuildJob<'a> {
         let store = &self.builder.config.store;
         store.unpack(*image)?;
         self.lease.retain(GcNode::Layer(record.chain))?;
-        if !store.has_layer_on(record.chain, top.0) {
+        // The cache names the layer, and could name that of any image on this node.
+        if !store.chain_of(*image).contains(&record.chain) || !store.has_layer_on(record.chain, top.0) {
             return Ok(None);
         }
         self.builder.cache.insert(key, record.clone())?;

@@ -146,8 +146,9 @@ impl Store {
     pub fn unpack_after(&self, digest: Digest, previous: Option<Digest>) -> Result<Vec<PathBuf>> {
         let (pinned, image, Entry { chain, layers, .. }) = self.pin_image(digest)?;
         self.touch(image);
-        let mut sources = chain.iter().zip(&layers);
-        if !sources.all(|(chain, blob)| self.is_unpacked_from(*chain, *blob)) {
+        let parents = std::iter::once(None).chain(chain.iter().copied().map(Some));
+        let mut sources = chain.iter().zip(parents).zip(&layers);
+        if !sources.all(|((chain, parent), blob)| self.is_unpacked_from(*chain, parent, *blob)) {
             let layers = self.layers_of(image)?.into_iter();
             self.unpack_missing(layers.map(|layer| LayerPlan { previous, ..layer }).collect())?;
         }
@@ -177,10 +178,10 @@ impl Store {
         Ok(chain.iter().rev().map(|chain| self.blobs.layer_path(*chain)).collect())
     }
 
-    /// Returns whether a layer is unpacked, and is known to have the content of `blob`.
-    fn is_unpacked_from(&self, chain: Digest, blob: Digest) -> bool {
+    /// Returns whether a layer is unpacked on `parent`, and is known to have the content of `blob`.
+    fn is_unpacked_from(&self, chain: Digest, parent: Option<Digest>, blob: Digest) -> bool {
         let record = self.require_layer(chain);
-        record.is_ok_and(|record| self.is_known_source(blob, &record))
+        record.is_ok_and(|record| record.parent == parent && self.is_known_source(blob, &record))
     }
 
     fn pin_image(&self, digest: Digest) -> Result<(PinGuard<'_>, Digest, Entry)> {
@@ -232,7 +233,7 @@ impl Store {
             return self.rebuild_record(&layer);
         }
         let Some(staged) = self.begin_layer(layer.clone())? else {
-            return match self.is_unpacked_from(layer.chain, digest) {
+            return match self.is_unpacked_from(layer.chain, layer.parent, digest) {
                 true => Ok(()),
                 false => self.check_diff_id(&layer.blob, layer.diff_id),
             };

@@ -5,6 +5,8 @@
 //!
 //! - Its config lists D for some other blob. [`Store::unpack`] finds the layer unpacked, but checks that blob against D all the same.
 //! - Its manifest lists B. The pull reuses B only if it [came from](Store::is_from_registry) the same registry.
+//! - Its config lists the chain ID of a private layer as the diff ID of its base layer, whose chain ID is then the same. The record has
+//!   another parent, so the blob is checked. Only the text that a chain ID hashes has that digest, and it is too short for a tar.
 //!
 //! What has been established about a blob is kept in extended attributes of its file, so it is deleted with the blob. They are
 //! neither synced nor required: a lost one costs a download or a decompression.
@@ -12,11 +14,13 @@
 use std::io::{self, Read};
 
 use gantry_archive::compression::decompress;
+use gantry_archive::limits::TAR_BLOCK_BYTES;
 use gantry_image_spec::{Descriptor, HashingReader, digest_of};
 use gantry_model::{Digest, ImageReference};
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 
 use crate::blobs::check_digest;
+use crate::document::invalid;
 use crate::error::{ImageError, Result};
 use crate::layer_record::LayerRecord;
 use crate::lease::{GcNode, Lease};
@@ -97,8 +101,11 @@ impl Store {
         let failed = |error: io::Error| ImageError::reading(what.clone())(error);
         let (_, plain) = decompress(self.blobs.open_blob(blob)?).map_err(failed)?;
         let mut hashing = HashingReader::new(plain.take(Limits::layer(layer.size).bytes));
-        io::copy(&mut hashing, &mut io::sink()).map_err(failed)?;
+        let bytes = io::copy(&mut hashing, &mut io::sink()).map_err(failed)?;
         check_digest(&what, diff_id, hashing.digest())?;
+        if (1..TAR_BLOCK_BYTES as u64).contains(&bytes) {
+            return Err(invalid(what, "is shorter than one tar header"));
+        }
         self.record_diff_id(blob, diff_id);
         Ok(())
     }

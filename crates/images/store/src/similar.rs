@@ -44,7 +44,8 @@ impl Store {
     }
 
     /// Returns the chain IDs of an image's layers, or none if it has been removed.
-    pub(crate) fn chain_of(&self, image: Digest) -> Vec<Digest> {
+    #[must_use]
+    pub fn chain_of(&self, image: Digest) -> Vec<Digest> {
         lookup(&self.state().catalog, image).map_or_else(|_| Vec::new(), |(_, entry)| entry.chain.clone())
     }
 

@@ -3,6 +3,7 @@
 use std::fs;
 
 use gantry_image_store::{ImageError, ImageInfo};
+use gantry_model::Digest;
 use serde_json::json;
 use tar::EntryType;
 
@@ -26,7 +27,11 @@ fn load_private(world: &TestStore) -> ImageInfo {
 
 /// Loads an image whose config lists the diff ID of the private layer for `blob`.
 fn load_claiming(world: &TestStore, blob: &[u8]) -> ImageInfo {
-    let rootfs = json!({"type": "layers", "diff_ids": [sha256(&private_layer()).to_string()]});
+    load_with_diff_id(world, blob, sha256(&private_layer()))
+}
+
+fn load_with_diff_id(world: &TestStore, blob: &[u8], diff_id: Digest) -> ImageInfo {
+    let rootfs = json!({"type": "layers", "diff_ids": [diff_id.to_string()]});
     let config = json!({"architecture": "amd64", "os": "linux", "rootfs": rootfs});
     let archive = TarBuilder::default()
         .member(EntryType::Regular, "layer", "", blob)
@@ -34,6 +39,29 @@ fn load_claiming(world: &TestStore, blob: &[u8]) -> ImageInfo {
         .file("manifest.json", r#"[{"Config": "config.json", "Layers": ["layer"]}]"#)
         .end();
     world.store.load_untagged(archive.as_slice()).expect("loaded").remove(0)
+}
+
+#[test]
+fn a_chain_id_is_no_diff_id() {
+    let world = TestStore::new();
+    let public = TarBuilder::default().file("public", "1").end();
+    let archive = docker_archive("private", &[private_layer(), public.clone()]);
+    let private = world.store.load(archive.as_slice()).expect("loaded").remove(0);
+    let chain = world
+        .store
+        .top_layer(private.digest)
+        .expect("unpacked")
+        .expect("a layer");
+    let hashed = format!("{} {}", sha256(&private_layer()), sha256(&public));
+    assert_eq!(sha256(hashed.as_bytes()), chain);
+    // This makes the compressed blob a known source of the upper layer.
+    let archive = docker_archive("recompressed", &[private_layer(), compressed(&public)]);
+    let recompressed = world.store.load(archive.as_slice()).expect("loaded").remove(0);
+    world.store.unpack(recompressed.digest).expect("unpacked");
+    for content in [hashed.as_bytes(), &public] {
+        let claiming = load_with_diff_id(&world, &compressed(content), chain);
+        assert!(world.store.unpack(claiming.digest).is_err());
+    }
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Has the images of successors fetched and unpacked before the replicas that they replace stop.
 //!
 //! **Invariant:** a serving replica makes way for a successor with another image or node only once the node that is predicted for the
-//! successor has reported the images as ready. A rollback waits for at most [`ROLLBACK_WAIT_MAX`].
+//! successor has reported the images as ready.
 //! Out of scope: the prediction and preemption (`leader`), and volume moves, whose target fetches the images while it copies.
 //!
 //! # Example
@@ -13,8 +13,7 @@
 //! 3. Alpha reports the image as ready. The rollout stops `db.1`, and the scheduler prefers alpha for the successor.
 //! 4. The successor is placed, and keeps the image on the node from now on. The preparation is removed.
 
-use gantry_model::DurationMs;
-use gantry_model::object::{Availability, Preparation, Replica, Rollout, RolloutKind};
+use gantry_model::object::{Availability, Preparation, Replica, Rollout};
 use gantry_model::spec::ServiceSpec;
 use gantry_state::Op;
 
@@ -22,9 +21,6 @@ use crate::budget::{self, Disruption};
 use crate::builder::PlanBuilder;
 use crate::placement_status::node_is_live;
 use crate::plan::DesiredSlots;
-
-/// How long a rollback waits for images. The revision that it removes may do harm although it is ready.
-const ROLLBACK_WAIT_MAX: DurationMs = DurationMs::secs(300);
 
 /// Requests and removes preparations, and finds the slots that wait for theirs.
 pub(crate) fn advance(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
@@ -39,7 +35,6 @@ pub(crate) fn advance(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
             (None, _) => {}
         }
     }
-    limit_rollback(builder);
 }
 
 /// Whether a replica may stop before its successor serves. If so, charges the disruption budget.
@@ -120,19 +115,4 @@ fn is_current(builder: &PlanBuilder<'_>, stored: &Preparation, revision: u32) ->
     let placement = &builder.spec_of(revision).placement;
     let node = builder.view.state.node(stored.node);
     stored.revision == revision && (stored.is_fallback || node.is_some_and(|node| node.is_schedulable_for(placement)))
-}
-
-fn limit_rollback(builder: &mut PlanBuilder<'_>) {
-    let Some(rollout) = builder.service.rollout.as_deref() else {
-        return;
-    };
-    if builder.unprepared.is_empty() || !rollout.is_running() || rollout.kind != RolloutKind::Rollback {
-        return;
-    }
-    let due = builder.view.deadline(rollout.started_at, ROLLBACK_WAIT_MAX);
-    if due > builder.view.now {
-        builder.requeue_at(due);
-    } else {
-        builder.unprepared.clear();
-    }
 }

@@ -188,8 +188,8 @@ fn every_rollout_prepares_all_nodes_before_it_stops_a_replica() {
 }
 
 #[test]
-fn a_failure_says_why_and_delays_only_a_rollback_for_a_limited_time() {
-    for (kind, stopped) in [(RolloutKind::Update, 0), (RolloutKind::Rollback, 1)] {
+fn a_failure_says_why_and_never_stops_a_replica() {
+    for kind in [RolloutKind::Update, RolloutKind::Rollback] {
         let mut world = World::serving(|_| {});
         world.roll(kind);
         world.report(ALPHA, PreparationState::Failed);
@@ -200,7 +200,7 @@ fn a_failure_says_why_and_delays_only_a_rollback_for_a_limited_time() {
         assert_eq!(world.retired(), 0);
         world.now_ms += 3_600_000;
         world.settle();
-        assert_eq!(world.retired(), stopped);
+        assert_eq!(world.retired(), 0);
     }
 }
 

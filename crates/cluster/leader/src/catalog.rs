@@ -7,7 +7,7 @@ use gantry_env::Env;
 use gantry_model::event::EventKind;
 use gantry_model::object::{ImageRecord, Node, NodeStatus, RepositoryManifest, Service, TagRecord};
 use gantry_model::resource::image_namespace;
-use gantry_model::spec::ContainerSpec;
+use gantry_model::spec::ServiceSpec;
 use gantry_model::{ApiError, Digest, ImageReference, NodeId, ObjectKind, ObjectRef, Timestamp};
 use gantry_state::{Key, NewEvent, Object, Op, RegistryKey, RegistryObject, State, Transaction};
 
@@ -209,7 +209,7 @@ impl Removal {
             return Err(ApiError::conflict(format!("image {requested}"), reason)
                 .hint("remove a single tag, or use --force to remove all of them"));
         }
-        check_unused(state.services(), requested, &digest)?;
+        check_unused(state, state.services(), requested, &digest)?;
         let own: Option<Digest> = digest.parse().ok();
         let links = state.registry_manifests().filter(|link| Some(link.digest) == own);
         Ok(Self {
@@ -235,7 +235,7 @@ impl Removal {
             let services = state
                 .services()
                 .filter(|service| service.namespace.as_str() == namespace);
-            check_unused(services, requested, &tag.digest)?;
+            check_unused(state, services, requested, &tag.digest)?;
         }
         Ok(Self::of_tags(&tag.digest, vec![tag.clone()]))
     }
@@ -297,16 +297,32 @@ impl Removal {
 }
 
 fn check_unused<'a>(
-    mut services: impl Iterator<Item = &'a Service>,
+    state: &State,
+    services: impl Iterator<Item = &'a Service>,
     requested: &str,
     digest: &str,
 ) -> Result<(), ApiError> {
-    let uses_image = |container: &ContainerSpec| container.image_digests().any(|used| *used == digest);
-    let Some(service) = services.find(|service| service.spec.containers().any(uses_image)) else {
-        return Ok(());
-    };
-    let reason = format!("is used by {}", service.object());
-    Err(ApiError::conflict(format!("image {requested}"), reason).hint("delete the service first"))
+    for service in services {
+        let active = state.replicas_of(service.id).filter(|replica| replica.is_active());
+        let mut running = active.filter_map(|replica| state.extended_spec(replica));
+        let hint = if uses_image(&service.spec, digest) {
+            "delete the service first"
+        } else if running.any(|spec| uses_image(&spec, digest)) {
+            // A node that has the image from a delta is no holder, and so has no chance to refuse.
+            "wait until the replicas with that image have been replaced"
+        } else {
+            continue;
+        };
+        let reason = format!("is used by {}", service.object());
+        return Err(ApiError::conflict(format!("image {requested}"), reason).hint(hint));
+    }
+    Ok(())
+}
+
+fn uses_image(spec: &ServiceSpec, digest: &str) -> bool {
+    spec.containers()
+        .flat_map(|container| container.image_digests())
+        .any(|used| *used == digest)
 }
 
 fn link_key(link: &RepositoryManifest) -> Key {

@@ -15,6 +15,7 @@ use gantry_state::Outcome;
 use super::super::Controller;
 use super::super::tests::{NO_ACKS, clocks, state};
 use super::*;
+use crate::catalog::Removal;
 use crate::image_access::may_fetch;
 
 const WEB: ServiceId = ServiceId(5);
@@ -202,6 +203,19 @@ fn a_failure_says_why_and_never_stops_a_replica() {
         world.settle();
         assert_eq!(world.retired(), 0);
     }
+}
+
+#[test]
+fn the_image_of_a_replica_that_waits_for_its_successor_cannot_be_removed() {
+    let mut world = World::serving(|_| {});
+    let image = serde_json::json!({ "digest": digest(1), "config_digest": "", "size": 1, "platform": "" });
+    let image = serde_json::from_value(image).unwrap();
+    world.write(vec![Op::AddImageLocation { image, node: ALPHA }]);
+    world.roll(RolloutKind::Update);
+    let error = Removal::decide(world.state(), &digest(1), true).unwrap_err();
+    assert_eq!(error.reason, "is used by service shop/web");
+    world.report(ALPHA, PreparationState::Ready);
+    assert!(Removal::decide(world.state(), &digest(1), true).is_ok());
 }
 
 #[test]

@@ -204,8 +204,8 @@ fn interface_counter(lab: &Lab, host: &str, name: &str) -> u64 {
 }
 
 /// Limits the rate at which a host sends.
-fn limit_link(cluster: &Cluster, host: &str, mbit: u32) {
-    let script = format!("tc qdisc replace dev eth0 root tbf rate {mbit}mbit burst 128kb latency 100ms");
+fn limit_link(cluster: &Cluster, host: &str, kbit: u32) {
+    let script = format!("tc qdisc replace dev eth0 root tbf rate {kbit}kbit burst 128kb latency 100ms");
     let _ = cluster.lab.exec(host, &["sh", "-c", &script]).ok();
 }
 
@@ -292,7 +292,7 @@ fn replicas_and_the_clusters_copy_share_one_transfer() {
     let cluster = &start(Lab::up(3), 2);
     let image = Project::new(4 * MIB).load(cluster, "app:v1");
     // The transfer takes 14 s, longer than the store waits for another download of the same blob from a registry.
-    limit_link(cluster, HOLDER, 3);
+    limit_link(cluster, HOLDER, 3000);
     let traffic = Traffic::of(cluster, RUNNER);
     keep_two_copies(cluster);
     apply(cluster, "app", &image, "replicas: 4", &format!("== {RUNNER}"));
@@ -305,7 +305,7 @@ fn replicas_and_the_clusters_copy_share_one_transfer() {
 fn nodes_pass_on_a_blob_while_they_receive_it() {
     let cluster = &start(Lab::up(5), 4);
     let image = Project::new(8 * MIB).load(cluster, "app:v1");
-    limit_link(cluster, HOLDER, 4);
+    limit_link(cluster, HOLDER, 4000);
     let holder = Traffic::of(cluster, HOLDER);
     let receivers = ["h3", "h4", "h5"].map(|host| Traffic::of(cluster, host));
     apply(cluster, "app", &image, "mode: global", &format!("!= {HOLDER}"));
@@ -338,7 +338,7 @@ fn assert_source_is_replaced(cluster: &Cluster, service: &str, fault_at_bytes: u
     let traffic = Traffic::of(cluster, receiver);
     let mut holders = [HOLDER, second_holder].map(|host| Traffic::of(cluster, host));
     for holder in &holders {
-        limit_link(cluster, holder.host, 12);
+        limit_link(cluster, holder.host, 12_000);
     }
     apply(cluster, service, &image, "replicas: 1", &format!("== {receiver}"));
     traffic.until_received(fault_at_bytes);
@@ -373,6 +373,35 @@ fn a_damaged_or_killed_source_is_replaced_without_starting_again() {
     keep_two_copies(cluster);
     assert_source_is_replaced(cluster, "damaged", MIB / 2, damage_blob);
     assert_source_is_replaced(cluster, "killed", 5 * MIB, kill_agent);
+}
+
+#[test]
+fn a_slow_source_of_a_delta_is_replaced() {
+    let cluster = &start(Lab::up(4), 3);
+    let project = Project::new(8 * MIB);
+    keep_two_copies(cluster);
+    let first = project.load(cluster, "app:v1");
+    (0..24).for_each(|number| project.rewrite_file(number));
+    let second = project.load(cluster, "app:v2");
+    until_copies(cluster, &first, 2);
+    until_copies(cluster, &second, 2);
+    let is_on_h3 = blob_path(cluster, "h3", &second).exists();
+    let [second_holder, receiver] = if is_on_h3 { ["h3", "h4"] } else { ["h4", "h3"] };
+    apply(cluster, "app", &first, "replicas: 1", &format!("== {receiver}"));
+    assert_runs(cluster, "app", &first, 1);
+
+    let traffic = Traffic::of(cluster, receiver);
+    let mut holders = [HOLDER, second_holder].map(|host| Traffic::of(cluster, host));
+    for holder in &holders {
+        limit_link(cluster, holder.host, 300);
+    }
+    apply(cluster, "app", &second, "replicas: 1", &format!("== {receiver}"));
+    traffic.until_received(MIB / 5);
+    holders.sort_by_cached_key(Traffic::sent);
+    restore_link(cluster, holders[0].host);
+    assert_runs(cluster, "app", &second, 1);
+    assert!(holders[0].sent() > MIB, "the fast holder sent {}", holders[0].sent());
+    assert!(!blob_path(cluster, receiver, &second).exists());
 }
 
 /// Runs the project's files on [`RUNNER`], and asserts that it receives all of them.

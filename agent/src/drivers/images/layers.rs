@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use gantry_image_store::{DeltaBase, Descriptor, GcNode, Lease, ManifestInfo, Store};
-use gantry_model::{ApiError, Digest};
+use gantry_model::{ApiError, Digest, DurationMs};
 use gantry_proto::internal::MakeDeltaRequest;
 
 use super::NodeImages;
@@ -17,6 +17,9 @@ use crate::limits::{FETCHES_MAX, blob_pass_timeout};
 
 /// The holders that are asked for a delta before the whole blob is fetched.
 const DELTA_SOURCES_MAX: usize = 2;
+
+/// Shorter than the 5 s after which a download looks for a faster source.
+const SUBSTITUTE_DELAY: DurationMs = DurationMs::secs(2);
 
 /// The fetch of the layers of one manifest.
 pub(super) struct LayerFetch<'a> {
@@ -84,7 +87,9 @@ impl LayerFetch<'_> {
         }
         let base = self.with_store(move |store, lease, image| store.delta_base(lease, image, digest, previous));
         let Some(base) = base.await? else { return Ok(false) };
-        let Some(delta) = self.request_delta(blob, &base).await? else {
+        let mut holders = self.images.peers.complete(&self.origin(), None).await?;
+        holders.sources.truncate(DELTA_SOURCES_MAX);
+        let Some(delta) = self.request_delta(blob, &base, &mut holders).await? else {
             return Ok(false);
         };
         self.lease.retain(GcNode::Blob(delta.digest))?;
@@ -93,24 +98,40 @@ impl LayerFetch<'_> {
             ..self.origin()
         };
         if let Some(transfer) = self.join(blob, &delta, &origin)? {
-            transfer.finished().await?;
+            tokio::select! {
+                finished = transfer.finished() => finished?,
+                () = self.request_from_substitute(blob, &base, holders) => transfer.finished().await?,
+            }
         }
         self.with_store(move |store, lease, _| store.apply_delta(lease, &base, delta.digest))
             .await?;
         Ok(true)
     }
 
-    async fn request_delta(&self, blob: &Descriptor, base: &DeltaBase) -> Result<Option<Descriptor>, ApiError> {
-        let peers = &self.images.peers;
-        let origin = peers.complete(&self.origin(), None).await?;
+    /// Has another holder make the same delta if the transfer takes long, so that it can replace a slow source.
+    async fn request_from_substitute(&self, blob: &Descriptor, base: &DeltaBase, mut holders: Origin) {
+        tokio::time::sleep(SUBSTITUTE_DELAY.to_std()).await;
+        if let Err(error) = self.request_delta(blob, base, &mut holders).await {
+            tracing::debug!(%error, layer = %blob.digest, "no second holder has made the delta");
+        }
+    }
+
+    /// Asks the holders until one responds, and removes those that it has asked.
+    async fn request_delta(
+        &self,
+        blob: &Descriptor,
+        base: &DeltaBase,
+        holders: &mut Origin,
+    ) -> Result<Option<Descriptor>, ApiError> {
         let request = MakeDeltaRequest {
             digest: blob.digest.to_string(),
-            grant: origin.grant,
+            grant: holders.grant.clone(),
             blocks: base.blocks().map(|block| block.0).collect(),
         };
         let mut outcome = Ok(None);
-        for source in origin.sources.iter().take(DELTA_SOURCES_MAX) {
-            let mut client = peers.client(source);
+        while !holders.sources.is_empty() {
+            let source = holders.sources.remove(0);
+            let mut client = self.images.peers.client(&source);
             let call = client.make_delta(request.clone());
             match source.response(blob_pass_timeout(size(blob)), call).await {
                 Ok(reply) => {

@@ -2,6 +2,7 @@
 //! blob as it arrives.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use gantry_image_store::{DeltaBase, Descriptor, GcNode, Lease, ManifestInfo, Store};
@@ -151,12 +152,14 @@ impl LayerFetch<'_> {
         content: &Descriptor,
         origin: &Origin,
     ) -> Result<Option<Arc<Transfer>>, ApiError> {
+        let partial = self.images.store.partial_len(content.digest);
         let Some(transfer) = self.images.transfers.join(content, origin)? else {
             self.count_as_reused(layer);
             return Ok(None);
         };
         let progress = LayerProgress {
             reused: size(layer) - size(content),
+            resumed_at: partial.max(transfer.position.load(Ordering::Relaxed)),
             received: Arc::clone(&transfer.position),
         };
         self.progress.set_layer(layer.digest, progress);
@@ -166,6 +169,7 @@ impl LayerFetch<'_> {
     fn count_as_reused(&self, layer: &Descriptor) {
         let progress = LayerProgress {
             reused: size(layer),
+            resumed_at: 0,
             received: Arc::default(),
         };
         self.progress.set_layer(layer.digest, progress);

@@ -38,6 +38,8 @@ struct Figures {
 pub(super) struct LayerProgress {
     pub(super) reused: u64,
     pub(super) received: Arc<AtomicU64>,
+    /// What had arrived before this fetch began, which does not count for its rate.
+    pub(super) resumed_at: u64,
 }
 
 impl Fetch {
@@ -90,13 +92,14 @@ impl Fetches {
         let figures = lock(&fetches.get(&image).filter(|fetch| fetch.is_current())?.figures);
         let layers = figures.layers.values();
         let reused = layers.clone().map(|layer| layer.reused).fold(0, u64::saturating_add);
+        let earlier: u64 = layers.clone().map(|layer| layer.resumed_at).sum();
         let received: u64 = layers.map(|layer| layer.received.load(Ordering::Relaxed)).sum();
         let elapsed_ms = figures.ended_ms.unwrap_or_else(|| System.monotonic().0) - figures.started_ms;
         (figures.total > 0).then(|| ImageProgress {
             done: ByteSize(reused.saturating_add(received).min(figures.total)),
             total: ByteSize(figures.total),
             reused: ByteSize(reused),
-            bytes_per_second: received * 1000 / elapsed_ms.max(1),
+            bytes_per_second: received.saturating_sub(earlier) * 1000 / elapsed_ms.max(1),
         })
     }
 }
@@ -104,4 +107,25 @@ impl Fetches {
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // Poisoning is harmless: the figures are only displayed.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resumed_bytes_are_done_but_have_no_rate() {
+        let fetches = Fetches::default();
+        let digest = Digest::from_bytes([1; 32]);
+        let fetch = fetches.of(digest);
+        fetch.begin(1000);
+        let layer = LayerProgress {
+            reused: 100,
+            received: Arc::new(AtomicU64::new(500)),
+            resumed_at: 500,
+        };
+        fetch.set_layer(digest, layer);
+        let progress = fetches.progress(digest).unwrap();
+        assert_eq!((progress.done, progress.bytes_per_second), (ByteSize(600), 0));
+    }
 }

@@ -12,6 +12,7 @@ mod transfers;
 pub(crate) mod uploads;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
@@ -32,7 +33,7 @@ use tokio::sync::{RwLock, RwLockWriteGuard, watch};
 
 use super::{Images, ReadyImage};
 use crate::host::blocking;
-use crate::limits::{LOCATE_TIMEOUT, TAG_CHECK_TIMEOUT};
+use crate::limits::{LAYER_HASH_DELAY, LOCATE_TIMEOUT, TAG_CHECK_TIMEOUT};
 use names::AcknowledgedNames;
 use peers::Peers;
 use pinned::PinnedImages;
@@ -57,6 +58,7 @@ pub(crate) struct NodeImages {
     peers: Peers,
     transfers: Transfers,
     fetches: Fetches,
+    is_hashing_scheduled: Arc<AtomicBool>,
     inventory: watch::Sender<Arc<Vec<api::ImageInfo>>>,
     /// Held from listing the store until the inventory is updated, so that an older listing cannot overwrite a newer
     /// one.
@@ -81,6 +83,7 @@ impl NodeImages {
             facts: Arc::default(),
             transfers: Transfers::new(Arc::clone(&store), peers.clone()),
             fetches: Fetches::default(),
+            is_hashing_scheduled: Arc::default(),
             store,
             peers,
             inventory: watch::Sender::default(),
@@ -382,6 +385,24 @@ impl NodeImages {
         self.store.previous_version(namespace, &reference)
     }
 
+    /// Has the files of new layers hashed soon, so that a verification notices changes to them.
+    fn schedule_hashing(&self) {
+        if self.is_hashing_scheduled.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let is_scheduled = Arc::clone(&self.is_hashing_scheduled);
+        let store = Arc::downgrade(&self.store);
+        gantry_rpc::task::spawn(async move {
+            tokio::time::sleep(LAYER_HASH_DELAY.to_std()).await;
+            is_scheduled.store(false, Ordering::Relaxed);
+            if let Some(store) = store.upgrade()
+                && let Err(error) = blocking(move || store.hash_new_layers()).await
+            {
+                tracing::debug!(%error, "failed to hash new layers; garbage collection tries again");
+            }
+        });
+    }
+
     /// Returns a blob that this node is receiving.
     pub(crate) fn incoming(&self, blob: Digest) -> Option<Arc<IncomingBlob>> {
         self.transfers.incoming(blob)
@@ -624,6 +645,7 @@ impl Images for NodeImages {
         if let Ok(parsed) = reference.parse() {
             self.store.record_use(digest, namespace, &parsed);
         }
+        self.schedule_hashing();
         Ok(ready)
     }
 

@@ -53,7 +53,7 @@ pub(crate) struct LayerRecord {
     /// The layer was assembled from a delta, so its blob need not be on this node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_assembled: bool,
-    /// The result of [`content_digest`]. It is added when the layer is synced, so that no start waits for it.
+    /// The result of [`content_digest`]. It is added later, so that no start waits for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) content: Option<Digest>,
 }

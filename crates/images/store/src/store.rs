@@ -481,6 +481,17 @@ impl Store {
         Ok(())
     }
 
+    /// Records the digests of the files of new layers, without which [`Store::verify`] can only count and measure them.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn hash_new_layers(&self) -> Result<()> {
+        for (chain, _) in self.blobs.unsynced()? {
+            self.record_content_digest(chain)?;
+        }
+        Ok(())
+    }
+
     /// Makes one layer durable.
     pub(crate) fn sync_layer(&self, chain: Digest) -> Result<()> {
         self.sync_file_system()?;

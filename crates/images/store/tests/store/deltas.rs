@@ -133,7 +133,7 @@ fn an_assembled_layer_survives_a_reboot_and_is_verified() {
     let store = Store::open(&dir).unwrap();
     assert_eq!(names(&dir.join("layers")).len(), 1);
     let layer = store.unpack(update.new).unwrap().remove(0);
-    store.sync_layers().unwrap();
+    store.hash_new_layers().unwrap();
     fs::write(layer.join("new"), noise(5000, 3)).unwrap();
     assert_eq!(store.verify(&NONE, true).unwrap().len(), 1);
     assert!(store.lacks_blobs(update.new) && store.unpack(update.new).is_err());

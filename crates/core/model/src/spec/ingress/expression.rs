@@ -10,6 +10,7 @@ use regex_automata::nfa::thompson::{NFA, State, WhichCaptures};
 use regex_automata::util::captures::Captures;
 use regex_automata::util::{interpolate, syntax};
 use regex_automata::{Input, PatternID};
+use regex_syntax::ast::{self, Ast, Flag};
 
 use super::work::{GROWTH_BYTES_MAX, Meter, WorkError};
 use crate::ByteSize;
@@ -39,6 +40,8 @@ enum RegexErrorKind {
     TooManyGroups,
     #[error("is longer than {TEXT_BYTES_MAX} bytes")]
     TooLong,
+    #[error("the flag u is not supported, because expressions match bytes; remove it")]
+    Unicode,
 }
 
 /// The error for an invalid regular expression.
@@ -80,7 +83,7 @@ struct Compiled {
 /// Compiles a regular expression that matches bytes; classes such as `\w` contain only ASCII.
 ///
 /// # Errors
-/// Fails if the syntax is invalid, the text exceeds 4 KiB or the automaton 64 KiB, or more than 64 groups would be captured.
+/// Fails if the syntax is invalid or enables Unicode, the text exceeds 4 KiB or the automaton 64 KiB, or more than 64 groups would be captured.
 pub fn compile_regex(text: &str, scope: RegexScope) -> Result<Expression, RegexError> {
     let invalid = |cause| RegexError {
         text: crate::limits::truncate(text, TEXT_BYTES_MAX).to_string(),
@@ -88,6 +91,10 @@ pub fn compile_regex(text: &str, scope: RegexScope) -> Result<Expression, RegexE
     };
     if text.len() > TEXT_BYTES_MAX {
         return Err(invalid(RegexErrorKind::TooLong));
+    }
+    // `build` reports a syntax error.
+    if let Ok(tree) = ast::parse::Parser::new().parse(text) {
+        ast::visit(&tree, RejectUnicode).map_err(invalid)?;
     }
     // Compiled alone first, because `a)|(b` would escape the anchors.
     let dfa_bytes = CACHE_BYTES_MIN + build(text, scope, 0).map_err(invalid)?.memory_usage();
@@ -109,6 +116,30 @@ pub fn compile_regex(text: &str, scope: RegexScope) -> Result<Expression, RegexE
         // There is a lazy DFA for each direction.
         cache_bytes_max: 2 * dfa_bytes,
     })))
+}
+
+/// Refuses the flag that enables Unicode. The time to fold the case of its classes is not bounded by the size of the automaton.
+struct RejectUnicode;
+
+impl ast::Visitor for RejectUnicode {
+    type Output = ();
+    type Err = RegexErrorKind;
+
+    fn finish(self) -> Result<(), RegexErrorKind> {
+        Ok(())
+    }
+
+    fn visit_pre(&mut self, node: &Ast) -> Result<(), RegexErrorKind> {
+        let flags = match node {
+            Ast::Flags(set) => Some(&set.flags),
+            Ast::Group(group) => group.flags(),
+            _ => None,
+        };
+        match flags.and_then(|flags| flags.flag_state(Flag::Unicode)) {
+            Some(true) => Err(RegexErrorKind::Unicode),
+            Some(false) | None => Ok(()),
+        }
+    }
 }
 
 fn syntax_for(scope: RegexScope) -> syntax::Config {
@@ -297,6 +328,17 @@ mod tests {
         assert!(matches!(counted, Err(RegexErrorKind::TooLarge { .. })), "{counted:?}");
         let error = compile_regex(&"(?:)".repeat(TEXT_BYTES_MAX), RegexScope::Whole).expect_err("too long");
         assert_eq!(error.cause, RegexErrorKind::TooLong);
+    }
+
+    #[test]
+    fn unicode_cannot_be_enabled() {
+        for text in ["(?u)a", "a(b|(?iu:c))*", "(?x)( ?u)a"] {
+            let error = compile_regex(text, RegexScope::Whole).expect_err(text);
+            assert_eq!(error.cause, RegexErrorKind::Unicode);
+        }
+        for text in ["(?i-u)a", "(colo?u)r", "(?<user>a)"] {
+            compiled(text, RegexScope::Whole);
+        }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! **Invariant:** a write that does not make their size grow is always admitted, so a namespace above the limit can be repaired.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use gantry_model::spec::{IngressRule, RegexScope, compile_regex};
 use gantry_model::{ApiError, ByteSize, Name};
@@ -51,15 +51,40 @@ fn total_bytes<'a>(rules: impl Iterator<Item = &'a IngressRule>) -> u64 {
 
 /// Returns zero for an invalid expression, which no ingress keeps.
 fn compiled_bytes(text: &str, scope: RegexScope) -> u64 {
-    let key = (text.to_string(), scope);
-    let mut known = KNOWN_BYTES.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(bytes) = known.get(&key) {
+    remembered_bytes((text.to_string(), scope), || {
+        compile_regex(text, scope).map_or(0, |expression| expression.size().0)
+    })
+}
+
+/// Returns the known size, or else that from `compile`, which runs without the lock so that it delays no other request.
+fn remembered_bytes(key: (String, RegexScope), compile: impl FnOnce() -> u64) -> u64 {
+    if let Some(bytes) = known_bytes().get(&key) {
         return *bytes;
     }
+    let bytes = compile();
+    let mut known = known_bytes();
     if known.len() >= KNOWN_MAX {
         known.clear();
     }
-    let bytes = compile_regex(text, scope).map_or(0, |expression| expression.size().0);
     known.insert(key, bytes);
     bytes
+}
+
+fn known_bytes() -> MutexGuard<'static, BTreeMap<(String, RegexScope), u64>> {
+    KNOWN_BYTES.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_expression_is_compiled_once_and_without_the_lock() {
+        let key = ("/compiled-once".to_string(), RegexScope::Whole);
+        let bytes = remembered_bytes(key.clone(), || {
+            assert!(KNOWN_BYTES.try_lock().is_ok());
+            7
+        });
+        assert_eq!(remembered_bytes(key, || panic!("compiled again")), bytes);
+    }
 }

@@ -1,14 +1,24 @@
 //! Bounds the work that one request spends on schemas, patterns and rules, all of which come from clients.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::rc::Rc;
 
 use regex::{Regex, RegexBuilder};
+use regex_syntax::ast::{self, Ast, ClassSetBinaryOp, ClassSetItem, ClassUnicode, ClassUnicodeKind, Flag, Flags};
 
 /// The cost that one object may incur: Kubernetes' figure, with a unit of roughly one visited value or 16 bytes.
 const COST_MAX: usize = 10_000_000;
 /// Size limits of a compiled pattern in bytes, tried in this order. Compiling costs a 32nd of the limit.
 const PATTERN_BYTES: [usize; 3] = [1 << 16, 1 << 19, 1 << 23];
+/// The cost of copying a Unicode table, which has up to about a thousand ranges.
+const TABLE_COST: usize = 2048;
+/// The most tables that the value of a property combines: one for each version of Unicode.
+const PROPERTY_TABLES_MAX: usize = 32;
+/// The number of characters whose case is folded for one unit of cost.
+const FOLDS_PER_COST: usize = 8;
+const ALL_CHARACTERS: usize = char::MAX as usize + 1;
+const ASCII_CHARACTERS: usize = 128;
 
 /// The error for an exhausted budget.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -50,9 +60,14 @@ impl Budget {
         if let Some(compiled) = self.patterns.get(pattern) {
             return Ok(Rc::clone(compiled));
         }
-        let mut builder = RegexBuilder::new(&translate(pattern));
+        // Merging classes and sorting the names of groups can take quadratic time.
+        let text_cost = pattern.len().saturating_mul(8 + pattern.len() / 1024);
+        self.charge(text_cost)?;
+        let source = translate(pattern);
+        let class_cost = ClassCost::of(&source);
+        let mut builder = RegexBuilder::new(&source);
         for bytes in PATTERN_BYTES {
-            self.charge(bytes / 32 + pattern.len() * 8)?;
+            self.charge(class_cost.saturating_add(bytes / 32 + text_cost))?;
             match builder
                 .size_limit(bytes)
                 .dfa_size_limit(PATTERN_BYTES[0])
@@ -69,6 +84,98 @@ impl Budget {
             }
         }
         Err(PatternError::TooLarge)
+    }
+}
+
+/// Estimates the work of building a pattern's character classes, which is done before the size limit applies.
+#[derive(Default)]
+struct ClassCost {
+    cost: usize,
+    /// Stays set to the end of the pattern, which can only overestimate.
+    ignores_case: bool,
+    /// The enclosing nested classes and set operations, each of which folds its content again.
+    depth: usize,
+}
+
+impl ClassCost {
+    /// Returns zero for invalid syntax, which compiling reports before it builds a class.
+    fn of(source: &str) -> usize {
+        let Ok(tree) = ast::parse::Parser::new().parse(source) else {
+            return 0;
+        };
+        let Ok(cost) = ast::visit(&tree, Self::default());
+        cost
+    }
+
+    fn add_flags(&mut self, flags: Option<&Flags>) {
+        self.ignores_case |= flags.and_then(|flags| flags.flag_state(Flag::CaseInsensitive)) == Some(true);
+    }
+
+    fn add_property(&mut self, class: &ClassUnicode) {
+        let tables = match class.kind {
+            ClassUnicodeKind::NamedValue { .. } => PROPERTY_TABLES_MAX,
+            ClassUnicodeKind::OneLetter(_) | ClassUnicodeKind::Named(_) => 1,
+        };
+        self.cost = self.cost.saturating_add(tables * TABLE_COST);
+        self.add_characters(ALL_CHARACTERS);
+    }
+
+    fn add_characters(&mut self, count: usize) {
+        if self.ignores_case {
+            self.cost = self.cost.saturating_add(count / FOLDS_PER_COST * (self.depth + 1));
+        }
+    }
+}
+
+// `translate` has replaced the Perl classes.
+impl ast::Visitor for ClassCost {
+    type Output = usize;
+    type Err = Infallible;
+
+    fn finish(self) -> Result<usize, Infallible> {
+        Ok(self.cost)
+    }
+
+    fn visit_pre(&mut self, node: &Ast) -> Result<(), Infallible> {
+        match node {
+            Ast::Flags(set) => self.add_flags(Some(&set.flags)),
+            Ast::Group(group) => self.add_flags(group.flags()),
+            Ast::ClassUnicode(class) => self.add_property(class),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn visit_class_set_item_pre(&mut self, item: &ClassSetItem) -> Result<(), Infallible> {
+        match item {
+            ClassSetItem::Range(range) => self.add_characters(range.end.c as usize - range.start.c as usize + 1),
+            ClassSetItem::Ascii(class) if class.negated => self.add_characters(ALL_CHARACTERS),
+            ClassSetItem::Ascii(_) => self.add_characters(ASCII_CHARACTERS),
+            ClassSetItem::Unicode(class) => self.add_property(class),
+            ClassSetItem::Bracketed(class) => {
+                if class.negated {
+                    self.add_characters(ALL_CHARACTERS);
+                }
+                self.depth += 1;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn visit_class_set_item_post(&mut self, item: &ClassSetItem) -> Result<(), Infallible> {
+        self.depth -= usize::from(matches!(item, ClassSetItem::Bracketed(_)));
+        Ok(())
+    }
+
+    fn visit_class_set_binary_op_pre(&mut self, _: &ClassSetBinaryOp) -> Result<(), Infallible> {
+        self.depth += 1;
+        Ok(())
+    }
+
+    fn visit_class_set_binary_op_post(&mut self, _: &ClassSetBinaryOp) -> Result<(), Infallible> {
+        self.depth -= 1;
+        Ok(())
     }
 }
 
@@ -115,4 +222,25 @@ fn translate(pattern: &str) -> String {
         in_class = if in_class { token != "]" } else { first == '[' };
     }
     output
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fits(pattern: &str, cost: usize) -> bool {
+        let mut budget = Budget::default();
+        budget.charge(COST_MAX - cost).unwrap();
+        budget.pattern(pattern, "").is_ok()
+    }
+
+    #[test]
+    fn compiling_is_charged_by_the_size_of_classes() {
+        for pattern in [r"(?i)^[a-z\d]+[^/]\S$", r"\p{Greek}", r"[a-\x{ffff}]", r"[a\D]"] {
+            assert!(fits(pattern, 8000), "{pattern}");
+        }
+        for pattern in [r"(?i)\p{Greek}", r"(?i:[a-\x{ffff}])", r"(?i)[a\D]", r"\pZ\pZ\pZ"] {
+            assert!(!fits(pattern, 8000) && fits(pattern, COST_MAX), "{pattern}");
+        }
+    }
 }

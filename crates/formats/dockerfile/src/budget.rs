@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Debug, Write};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use crate::diagnostic::Diagnostic;
 use crate::limits::{BUILD_BYTES_MAX, BUILD_COMPARISONS_MAX};
@@ -11,6 +11,14 @@ use crate::limits::{BUILD_BYTES_MAX, BUILD_COMPARISONS_MAX};
 const TOKEN_BYTES: usize = 8;
 /// Cost of comparing two variable names, in character comparisons.
 const NAME_COMPARISONS: usize = 4;
+/// Shared memory is reserved in steps of this size, so that most charges take no lock.
+const RESERVATION_STEP_BYTES: usize = 64 << 10;
+
+/// One budget's part of the memory that concurrent builds share.
+pub trait MemoryShare: Debug + Send + Sync {
+    /// Reserves further bytes until this is dropped. Returns whether they were available.
+    fn reserve(&self, bytes: usize) -> bool;
+}
 
 /// A build has used up its [`Budget`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -21,6 +29,9 @@ pub enum BudgetError {
     /// Too many comparisons.
     #[error("the build's variables take too long to expand: use fewer variables and pattern substitutions")]
     Comparisons,
+    /// Its [`MemoryShare`] cannot grow.
+    #[error("the memory that concurrent builds share is used up: run fewer builds at a time")]
+    SharedMemory,
 }
 
 impl From<BudgetError> for Diagnostic {
@@ -36,6 +47,8 @@ pub struct Budget {
     comparisons_max: usize,
     bytes: Arc<AtomicUsize>,
     comparisons: Arc<AtomicUsize>,
+    share: Option<Arc<dyn MemoryShare>>,
+    is_share_exhausted: Arc<AtomicBool>,
 }
 
 impl Default for Budget {
@@ -51,6 +64,17 @@ impl Budget {
             comparisons_max,
             bytes: Arc::default(),
             comparisons: Arc::default(),
+            share: None,
+            is_share_exhausted: Arc::default(),
+        }
+    }
+
+    /// Returns the default budget, whose bytes also count against `share`.
+    #[must_use]
+    pub fn within(share: Arc<dyn MemoryShare>) -> Self {
+        Self {
+            share: Some(share),
+            ..Self::default()
         }
     }
 
@@ -63,7 +87,15 @@ impl Budget {
     }
 
     pub(crate) fn charge_bytes(&self, bytes: usize) -> Result<(), BudgetError> {
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.check()?;
+        let steps = (before + bytes) / RESERVATION_STEP_BYTES - before / RESERVATION_STEP_BYTES;
+        if steps > 0
+            && let Some(share) = &self.share
+            && !share.reserve(steps * RESERVATION_STEP_BYTES)
+        {
+            self.is_share_exhausted.store(true, Ordering::Relaxed);
+        }
         self.check()
     }
 
@@ -88,6 +120,9 @@ impl Budget {
         }
         if self.comparisons.load(Ordering::Relaxed) > self.comparisons_max {
             return Err(BudgetError::Comparisons);
+        }
+        if self.is_share_exhausted.load(Ordering::Relaxed) {
+            return Err(BudgetError::SharedMemory);
         }
         Ok(())
     }

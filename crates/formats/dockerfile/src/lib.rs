@@ -32,7 +32,7 @@ mod paths;
 pub mod plan;
 mod redact;
 
-pub use budget::{Budget, BudgetError};
+pub use budget::{Budget, BudgetError, MemoryShare};
 pub use config::Config;
 pub use diagnostic::{Diagnostic, Rule, Severity, Span};
 pub use expand::ExpandError;

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use gantry_dockerfile::{Budget, MemoryShare};
 use gantry_image_store::LayerMeter;
 use gantry_model::{ApiError, Name};
 
@@ -21,6 +22,8 @@ use crate::error::{BuildError, Result};
 const NAMESPACE_SHARE: usize = 8;
 const POOL_BYTES_MIN: usize = 256 << 20;
 const POOL_BYTES_MAX: usize = 1 << 30;
+/// All builds share half of the node's memory, but at least this, so that one namespace cannot take all of it.
+const TOTAL_BYTES_MIN: usize = 2 * POOL_BYTES_MIN;
 /// Estimated memory per path in a growing collection, apart from its text.
 const PATH_BYTES: usize = 96;
 /// Maximum work of a build. A unit is a byte that is read or compared, which takes in the order of a nanosecond.
@@ -35,6 +38,8 @@ const LOOKUP_BYTE_WORK: u64 = 64;
 pub struct MemoryPool {
     bytes_max: usize,
     used: Arc<Mutex<usize>>,
+    /// The larger pool that this one is a part of.
+    parent: Option<Arc<Self>>,
 }
 
 impl MemoryPool {
@@ -44,6 +49,7 @@ impl MemoryPool {
         Self {
             bytes_max,
             used: Arc::default(),
+            parent: None,
         }
     }
 
@@ -55,12 +61,35 @@ impl MemoryPool {
             bytes: 0,
         }
     }
+
+    fn take(&self, bytes: usize) -> std::result::Result<(), ApiError> {
+        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        if bytes > self.bytes_max - *used {
+            let mebibytes = self.bytes_max >> 20;
+            let reason = format!("the lists of files exceed the {mebibytes} MiB that concurrent builds share");
+            let hint = "exclude files in .dockerignore, use fewer wildcards, or run fewer builds at a time";
+            return Err(ApiError::exhausted("build", reason).hint(hint));
+        }
+        if let Some(parent) = &self.parent {
+            parent.take(bytes)?;
+        }
+        *used += bytes;
+        Ok(())
+    }
+
+    fn release(&self, bytes: usize) {
+        *self.used.lock().unwrap_or_else(PoisonError::into_inner) -= bytes;
+        if let Some(parent) = &self.parent {
+            parent.release(bytes);
+        }
+    }
 }
 
 /// The pool of each namespace that is building.
 #[derive(Debug)]
 pub(crate) struct MemoryPools {
     node_bytes: usize,
+    total: Arc<MemoryPool>,
     pools: Mutex<BTreeMap<Option<Name>, MemoryPool>>,
 }
 
@@ -68,6 +97,7 @@ impl MemoryPools {
     pub(crate) fn new(node_bytes: usize) -> Self {
         Self {
             node_bytes,
+            total: Arc::new(MemoryPool::new((node_bytes / 2).max(TOTAL_BYTES_MIN))),
             pools: Mutex::default(),
         }
     }
@@ -82,7 +112,10 @@ impl MemoryPools {
         pools.retain(|_, pool| Arc::strong_count(&pool.used) > 1);
         pools
             .entry(namespace)
-            .or_insert_with(|| MemoryPool::new(bytes_max))
+            .or_insert_with(|| MemoryPool {
+                parent: Some(Arc::clone(&self.total)),
+                ..MemoryPool::new(bytes_max)
+            })
             .clone()
     }
 }
@@ -100,14 +133,7 @@ impl Reservation {
     /// # Errors
     /// Fails if the pool lacks them. Waiting instead could deadlock builds that each hold a part.
     pub fn grow(&mut self, bytes: usize) -> std::result::Result<(), ApiError> {
-        let mut used = self.pool.used.lock().unwrap_or_else(PoisonError::into_inner);
-        if bytes > self.pool.bytes_max - *used {
-            let mebibytes = self.pool.bytes_max >> 20;
-            let reason = format!("the lists of files exceed the {mebibytes} MiB that concurrent builds share");
-            let hint = "exclude files in .dockerignore, use fewer wildcards, or run fewer builds at a time";
-            return Err(ApiError::exhausted("build", reason).hint(hint));
-        }
-        *used += bytes;
+        self.pool.take(bytes)?;
         self.bytes += bytes;
         Ok(())
     }
@@ -125,7 +151,18 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        *self.pool.used.lock().unwrap_or_else(PoisonError::into_inner) -= self.bytes;
+        self.pool.release(self.bytes);
+    }
+}
+
+/// The memory of a [`Budget`].
+#[derive(Debug)]
+struct BudgetMemory(Mutex<Reservation>);
+
+impl MemoryShare for BudgetMemory {
+    fn reserve(&self, bytes: usize) -> bool {
+        let mut reservation = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        reservation.grow(bytes).is_ok()
     }
 }
 
@@ -153,6 +190,11 @@ impl Allowance {
     /// Returns an empty reservation.
     pub(crate) fn reservation(&self) -> Reservation {
         self.memory.reservation()
+    }
+
+    /// Returns a new budget for a plan or for imported cache entries, whose bytes count against the pool.
+    pub(crate) fn budget(&self) -> Budget {
+        Budget::within(Arc::new(BudgetMemory(Mutex::new(self.reservation()))))
     }
 
     /// Charges for reading or comparing this many bytes.
@@ -268,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_builds_of_one_namespace_share_memory() {
+    fn one_namespace_leaves_memory_for_another() {
         let pools = MemoryPools::new(0);
         let [mut first, mut second, mut other] =
             ["a", "a", "b"].map(|name| pools.of(Name::new(name).ok()).reservation());
@@ -327,5 +369,30 @@ mod tests {
             let error = store.commit_layer(&lease, &layer).unwrap_err();
             assert!(format!("{error:?}").contains(reason), "{error}");
         }
+    }
+
+    #[test]
+    fn all_namespaces_share_a_total() {
+        let pools = MemoryPools::new(0);
+        let [mut first, mut second, mut third] =
+            ["a", "b", "c"].map(|name| pools.of(Name::new(name).ok()).reservation());
+        first.grow(POOL_BYTES_MIN).unwrap();
+        second.grow(POOL_BYTES_MIN).unwrap();
+        assert!(third.grow(1).is_err());
+        drop(first);
+        assert!(third.grow(POOL_BYTES_MIN).is_ok());
+    }
+
+    #[test]
+    fn budgets_take_memory_until_they_are_dropped() {
+        let allowance = allowance(1 << 20);
+        let value = "a".repeat(700_000);
+        let first = allowance.budget();
+        let second = allowance.budget();
+        first.charge_copy(&value).unwrap();
+        assert!(second.charge_copy(&value).is_err());
+        drop(first);
+        assert!(second.charge_copy(&"").is_err(), "a failure is final");
+        assert!(allowance.budget().charge_copy(&value).is_ok());
     }
 }

@@ -89,14 +89,14 @@ impl Builder {
     ) -> std::result::Result<BuildResult, BuildFailure> {
         check(request)?;
         let exports = CacheExports::of(request)?;
-        let budget = Budget::default();
+        let allowance = Allowance::new(self.memory(request), cancel.clone());
+        let budget = allowance.budget();
         let graphs = platforms(request)?
             .into_iter()
             .map(|platform| plan_graph(request, platform, &budget))
             .collect::<std::result::Result<Vec<_>, _>>()?;
         // The warnings are the same for all platforms.
         warn(&*client, graphs.first().map_or(&[], |graph| &graph.warnings));
-        let allowance = Allowance::new(self.memory(request), cancel.clone());
         let lease = self
             .config
             .store

@@ -51,7 +51,10 @@ impl ImportedCache {
         client: &dyn Client,
         (lease, allowance): (&Lease, &Allowance),
     ) -> Result<Self> {
-        let mut imported = Self::default();
+        let mut imported = Self {
+            budget: allowance.budget(),
+            ..Self::default()
+        };
         for target in parsed(&request.spec.cache_from)? {
             allowance.cancel().check()?;
             let (name, result) = match &target {

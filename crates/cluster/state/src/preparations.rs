@@ -1,11 +1,17 @@
 //! Queries of the images that nodes prepare ahead of replicas.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::object::{ImageRequest, PREPARED_IMAGES_MAX, Preparation, PreparationState, PreparedImage, Replica};
-use gantry_model::{Name, NodeId, ReplicaId};
+use gantry_model::{Name, NodeId, ReplicaId, ServiceId};
 
 use crate::State;
+
+/// A service with more images pays for them before its turn, or it could take all places ahead of other namespaces.
+const TURN_IMAGES_MAX: usize = 16;
+
+/// The references of images by namespace, service and digest.
+type WantedImages<'a> = BTreeMap<&'a Name, BTreeMap<ServiceId, BTreeMap<&'a String, &'a String>>>;
 
 impl State {
     /// Iterates over the replicas for whose slots a node prepares images.
@@ -17,25 +23,20 @@ impl State {
             .filter_map(|(_, id)| self.replica(*id))
     }
 
-    /// Returns the images that a node is to prepare, once per namespace.
+    /// Returns the images that a node is to prepare, once per namespace. Those beyond [`PREPARED_IMAGES_MAX`] wait for a place.
     #[must_use]
     pub fn images_to_prepare(&self, node: NodeId) -> Vec<ImageRequest> {
-        let mut images = BTreeMap::new();
+        let mut wanted = WantedImages::new();
         for replica in self.replicas_prepared_on(node) {
-            for (digest, image) in replica
-                .preparation()
-                .into_iter()
-                .flat_map(|preparation| &preparation.images)
-            {
-                images.insert((&replica.namespace, digest), image);
+            if let Some(preparation) = replica.preparation() {
+                let services = wanted.entry(&replica.namespace).or_default();
+                services
+                    .entry(replica.service)
+                    .or_default()
+                    .extend(preparation.images.iter());
             }
         }
-        let requests = images.into_iter().map(|((namespace, digest), image)| ImageRequest {
-            namespace: namespace.clone(),
-            digest: digest.clone(),
-            image: image.clone(),
-        });
-        requests.take(PREPARED_IMAGES_MAX).collect()
+        share_requests(wanted)
     }
 
     /// Returns whether the node of a preparation is expected to report an image as ready, and has not yet.
@@ -49,7 +50,7 @@ impl State {
             .keys()
             .any(|digest| match node.prepared_image(namespace, digest) {
                 Some(report) => report.state != PreparationState::Ready,
-                None => node.facts.prepared_images.len() < PREPARED_IMAGES_MAX,
+                None => true,
             })
     }
 
@@ -72,5 +73,71 @@ impl State {
     pub fn preparation_failure(&self, replica: &Replica) -> Option<(&str, &PreparedImage)> {
         self.unprepared_image(replica)
             .filter(|(_, report)| report.state == PreparationState::Failed)
+    }
+}
+
+/// Chooses the requests of a node: the namespace that has the fewest so far adds those of its next service.
+///
+/// A rollout releases its places only after it has had all of its images, perhaps on several nodes. So that rollouts cannot deadlock,
+/// the images of a service stay together, and all nodes break ties in the same order.
+fn share_requests(wanted: WantedImages<'_>) -> Vec<ImageRequest> {
+    let mut queue = Vec::new();
+    for (namespace, services) in wanted {
+        let mut queued: BTreeSet<&String> = BTreeSet::new();
+        for images in services.into_values() {
+            let mut turn = queued.len();
+            if images.len() > TURN_IMAGES_MAX {
+                turn += images.keys().filter(|digest| !queued.contains(*digest)).count();
+            }
+            for (digest, image) in images {
+                if queued.insert(digest) {
+                    queue.push((turn, namespace, digest, image));
+                }
+            }
+        }
+    }
+    queue.sort_by_key(|(turn, ..)| *turn);
+    let requests = queue.into_iter().map(|(_, namespace, digest, image)| ImageRequest {
+        namespace: namespace.clone(),
+        digest: digest.clone(),
+        image: image.clone(),
+    });
+    requests.take(PREPARED_IMAGES_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the number of requests of each namespace, given its number of services and of images per service.
+    fn shares(namespaces: &[(usize, usize)]) -> Vec<usize> {
+        let names: Vec<Name> = (0..namespaces.len())
+            .map(|index| format!("team{index:03}").parse().unwrap())
+            .collect();
+        let digests: Vec<String> = (0..400).map(|index| format!("sha256:{index:064}")).collect();
+        let mut wanted = WantedImages::new();
+        for (name, (count, size)) in names.iter().zip(namespaces) {
+            for (index, images) in digests.chunks(*size).take(*count).enumerate() {
+                let services = wanted.entry(name).or_default();
+                services.insert(ServiceId(index as u64), images.iter().zip(images).collect());
+            }
+        }
+        let requests = share_requests(wanted);
+        names
+            .iter()
+            .map(|name| requests.iter().filter(|request| request.namespace == *name).count())
+            .collect()
+    }
+
+    #[test]
+    fn namespaces_share_the_requests_of_a_node() {
+        assert_eq!(shares(&[(100, 4)]), [256]);
+        assert_eq!(shares(&[(100, 4), (100, 4), (2, 4)]), [124, 124, 8]);
+        assert_eq!(shares(&[(1, 300), (2, 4)]), [248, 8]);
+    }
+
+    #[test]
+    fn the_images_of_a_service_are_requested_together() {
+        assert_eq!(shares(&[(1, 4); 128]), [[4_usize; 64], [0; 64]].concat());
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use gantry_model::object::{
-    Availability, ConditionKind, Node, NodeStatus, PreparedImage, Rollout, RolloutKind, Service,
+    Availability, ConditionKind, Node, NodeStatus, PREPARED_IMAGES_MAX, PreparedImage, Rollout, RolloutKind, Service,
 };
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::spec::{
@@ -267,6 +267,22 @@ fn victims_serve_until_their_node_has_the_image_of_the_preemptor() {
         ..world.state().service(WEB).unwrap().clone()
     };
     world.write(put_service(urgent, 2, |spec| spec.placement.priority = 10));
+    assert_eq!(world.retired(), 0);
+    world.report(ALPHA, PreparationState::Ready);
+    assert_eq!(world.retired(), 1);
+}
+
+#[test]
+fn a_replica_keeps_serving_while_its_node_is_full_of_other_preparations() {
+    let mut world = World::serving(|_| {});
+    let others = (100..).take(PREPARED_IMAGES_MAX).map(|version| PreparedImage {
+        namespace: "other".parse().unwrap(),
+        digest: digest(version),
+        state: PreparationState::Fetching,
+        message: String::new(),
+    });
+    world.edit_node(ALPHA, |node| node.facts.prepared_images = others.collect());
+    world.roll(RolloutKind::Update);
     assert_eq!(world.retired(), 0);
     world.report(ALPHA, PreparationState::Ready);
     assert_eq!(world.retired(), 1);

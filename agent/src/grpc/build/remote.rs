@@ -490,4 +490,28 @@ mod tests {
         assert!(client.handle_entries(message.clone()).is_ok());
         assert!(client.handle_entries(message).is_err());
     }
+
+    #[test]
+    fn refuses_surplus_partial_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let contents = Arc::new(Contents::open(dir.path()).unwrap());
+        let (output, _sent) = mpsc::channel(1);
+        let client = RemoteClient::new(
+            &BuildRequest::default(),
+            output,
+            contents,
+            &MemoryPool::new(0),
+            Cancel::new().unwrap(),
+        );
+        // A file that has begun can still continue.
+        for number in (0..=ARRIVING_MAX).chain([0]) {
+            let digest = format!("sha256:{number:064x}");
+            client.inbox().awaited.insert(digest.parse().unwrap());
+            let chunk = FileChunk {
+                digest,
+                ..FileChunk::default()
+            };
+            assert_eq!(client.handle_file(chunk).is_ok(), number < ARRIVING_MAX);
+        }
+    }
 }

@@ -282,3 +282,27 @@ fn touch(path: &Path) {
         let _ = nix::sys::stat::futimens(&file, &now, &now);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(number: usize) -> Key {
+        let mut bytes = [0; 32];
+        bytes[..8].copy_from_slice(&(number as u64).to_be_bytes());
+        Key(Digest::from_bytes(bytes))
+    }
+
+    #[test]
+    fn a_digest_beyond_the_limit_evicts_another_and_its_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let cache = Cache::open(dir.path()).unwrap();
+        let digest = Digest::from_bytes([1; 32]);
+        *cache.digests() = (2..=DIGESTS_MAX).map(|number| (key(number), digest)).collect();
+        cache.insert_digest(key(1), digest).unwrap();
+        cache.insert_digest(key(0), digest).unwrap();
+        assert_eq!(cache.digests().len(), DIGESTS_MAX);
+        assert_eq!(cache.digest(key(0)), Some(digest));
+        assert!(!cache.path("digests", key(1)).exists());
+    }
+}

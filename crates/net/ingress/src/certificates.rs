@@ -327,4 +327,12 @@ pub(crate) mod tests {
         };
         assert!(Arc::ptr_eq(&first, &second));
     }
+
+    #[test]
+    fn an_oversized_chain_or_key_is_not_parsed() {
+        let large = vec![b' '; PEM_BYTES_MAX + 1];
+        for result in [Certificate::parse(&large, b""), Certificate::parse(b"", &large)] {
+            assert!(matches!(result, Err(CertificateError::TooLarge)));
+        }
+    }
 }

@@ -424,3 +424,15 @@ fn security(word: Option<&Word>) -> Result<Security, Diagnostic> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_triggers_of_a_base_are_limited() {
+        let triggers = vec!["USER a".to_string(); INSTRUCTIONS_MAX + 1];
+        let errors = read_triggers(&triggers, Span::default()).expect_err("too many");
+        assert!(errors[0].message.contains("ONBUILD triggers"), "{errors:?}");
+    }
+}

@@ -360,3 +360,17 @@ fn a_url_leads_to_a_specific_route_or_where_the_address_policy_allows() {
     let refused = fixture.send("GET /private", "").body;
     assert!(refused.contains("--allow-address"), "{refused}");
 }
+
+#[test]
+fn the_variables_of_a_sign_in_url_cannot_multiply_a_long_path() {
+    let fixture = Fixture::new();
+    let (port, _heads) = authentication_service();
+    fixture.apply(fixture.with_forward(ForwardAuth {
+        sign_in: Some(format!("https://$host/start?rd={}", "$request_uri".repeat(70))),
+        ..in_cluster(port)
+    }));
+    for (length, status) in [(1, 302), (1000, 500)] {
+        let line = format!("GET /private?{}", "a".repeat(length));
+        assert_eq!(fixture.send(&line, "cookie: status=401\r\n").status, status);
+    }
+}

@@ -225,7 +225,30 @@ pub enum Verdict<'a> {
     /// These current copies, all on one node, include every other.
     Newest(Vec<Located<'a>>),
     /// An operator must choose, for this reason.
-    Disputed(&'static str),
+    Disputed(Dispute),
+}
+
+/// Why no copy of a volume can be chosen automatically.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Dispute {
+    /// A new claim would inherit a copy of its predecessor.
+    #[error("its claim was deleted while another copy existed")]
+    ClaimDeleted,
+    /// No node has the winners of all of the record's volumes.
+    #[error("its newest copies are on different nodes")]
+    DifferentNodes,
+    /// A replica may have written to a losing copy.
+    #[error("a newer copy has appeared since the cluster resumed on an older one")]
+    LateCopy,
+    /// Only the restored record still has the volume.
+    #[error("it was deleted after the cluster's backup")]
+    Deleted,
+    /// Some known writes are in no current copy.
+    #[error("no node has reported its newest copy")]
+    NewestMissing,
+    /// Any choice may lose writes.
+    #[error("several copies have writes that the others lack")]
+    Diverged,
 }
 
 /// The copies of each of a record's volumes. Only the record of anonymous volumes has several.
@@ -239,7 +262,7 @@ pub fn verdict<'a>(state: &'a State, record: &VolumeRecord) -> Verdict<'a> {
     }
     let by_volume = copies_by_volume(state, record);
     if has_rival_of_deleted_claim(state, record, &by_volume) {
-        return Verdict::Disputed("its claim was deleted while another copy existed");
+        return Verdict::Disputed(Dispute::ClaimDeleted);
     }
     let mut winners = Vec::new();
     for (volume, copies) in &by_volume {
@@ -249,14 +272,14 @@ pub fn verdict<'a>(state: &'a State, record: &VolumeRecord) -> Verdict<'a> {
         }
     }
     if winners.iter().any(|winner| winner.node.id != winners[0].node.id) {
-        return Verdict::Disputed("its newest copies are on different nodes");
+        return Verdict::Disputed(Dispute::DifferentNodes);
     }
     // Until the recovery is reconciled no pinned replica is placed, so the lineages show all writes.
     let has_resumed = state.recovery().is_some_and(|recovery| recovery.is_reconciled);
     if has_resumed
         && (may_have_unreported_copy(state, record, &winners) || may_use_losing_copy(record, &by_volume, &winners))
     {
-        return Verdict::Disputed("a newer copy has appeared since the cluster resumed on an older one");
+        return Verdict::Disputed(Dispute::LateCopy);
     }
     Verdict::Newest(winners)
 }
@@ -343,11 +366,7 @@ pub fn unverified(state: &State) -> impl Iterator<Item = Located<'_>> {
 
 /// Returns the current copy of one volume that includes the others; `None` if nothing of the volume needs to be kept. The error is the
 /// reason of a dispute.
-fn newest<'a>(
-    record: &VolumeRecord,
-    volume: &str,
-    copies: &[Located<'a>],
-) -> Result<Option<Located<'a>>, &'static str> {
+fn newest<'a>(record: &VolumeRecord, volume: &str, copies: &[Located<'a>]) -> Result<Option<Located<'a>>, Dispute> {
     // The winner must have the writes of these. Any other copy is unchanged since the backup, or a user has given up its writes.
     let relevant: Vec<&Located<'a>> = copies
         .iter()
@@ -360,7 +379,7 @@ fn newest<'a>(
     if relevant.is_empty() && required.is_none() {
         return match recorded {
             None => Ok(None),
-            Some(_) => Err("it was deleted after the cluster's backup"),
+            Some(_) => Err(Dispute::Deleted),
         };
     }
 
@@ -377,9 +396,9 @@ fn newest<'a>(
     }
     match winners.as_slice() {
         [winner] => Ok(Some(*winner)),
-        _ if current_count <= 1 => Err("no node has reported its newest copy"),
+        _ if current_count <= 1 => Err(Dispute::NewestMissing),
         // Two copies at the same step include each other, but a replica may have written to either.
-        _ => Err("several copies have writes that the others lack"),
+        _ => Err(Dispute::Diverged),
     }
 }
 
@@ -431,7 +450,7 @@ pub fn dispute_and_copies(state: &State, record: &VolumeRecord) -> Option<(Strin
 }
 
 /// Returns the full reason of a dispute, and the clause that lists the copies.
-fn describe_dispute(state: &State, record: &VolumeRecord, reason: &str) -> (String, String) {
+fn describe_dispute(state: &State, record: &VolumeRecord, reason: Dispute) -> (String, String) {
     let copies = of(state, record);
     let full_reason = match later_claim(state, record) {
         Some(claim) => format!(

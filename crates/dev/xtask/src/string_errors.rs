@@ -11,13 +11,6 @@ const TOOL_DIRS: [&str; 3] = ["crates/dev/", "deploy/examples/", "tests/"];
 /// The modules of a library's source directory that are not part of its production code.
 const EXEMPT_MODULES: [&str; 3] = ["tests", "testing", "bin"];
 
-/// The paths whose errors may still be `&str`. Do not add to them.
-const STR_ERROR_PATHS: [&str; 3] = [
-    "crates/cluster/reconcile/src/copies.rs",
-    "crates/images/store/src/load.rs",
-    "crates/node/archive/src/",
-];
-
 /// Returns findings as `path:line: message`.
 pub fn check(sources: &[Source]) -> Vec<String> {
     let paths = sources.iter().map(|source| source.path.as_str());
@@ -31,13 +24,10 @@ pub fn check(sources: &[Source]) -> Vec<String> {
         let tokens = tokens::split(production);
         let code: Vec<&str> = tokens.iter().map(|token| token.text).collect();
         for (index, token) in tokens.iter().enumerate() {
-            let is_rejected = match error_type(&code[index..]) {
-                ["String", ..] => true,
-                ["&", "str", ..] | ["&", "'", _, "str", ..] => {
-                    !STR_ERROR_PATHS.iter().any(|exempt| path.starts_with(exempt))
-                }
-                _ => false,
-            };
+            let is_rejected = matches!(
+                error_type(&code[index..]),
+                ["String", ..] | ["&", "str", ..] | ["&", "'", _, "str", ..]
+            );
             if is_rejected {
                 findings.push(format!("{path}:{}: use a typed error instead of a string", token.line));
             }

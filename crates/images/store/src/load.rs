@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
-use gantry_archive::{Kind, TarError, TarReader, clean};
+use gantry_archive::{Kind, PathError, TarError, TarReader, clean};
 use gantry_image_spec::{CONFIG_OCI, Descriptor, host_architecture};
 use gantry_model::{Digest, ImageReference};
 use serde::Deserialize;
@@ -198,17 +198,17 @@ fn archive_error(source: TarError) -> ImageError {
     }
 }
 
-fn archive_path(path: &[u8], dir: &[u8]) -> std::result::Result<String, &'static str> {
+fn archive_path(path: &[u8], dir: &[u8]) -> std::result::Result<String, PathError> {
     let whole = if path.starts_with(b"/") {
         path.to_vec()
     } else {
         [dir, path].join(&b'/')
     };
     // With replacement characters, one member could stand for another.
-    String::from_utf8(clean(&whole)?.join(&b'/')).map_err(|_| "path is not UTF-8")
+    String::from_utf8(clean(&whole)?.join(&b'/')).map_err(|_| PathError::NotUtf8)
 }
 
-fn unsafe_path(member: &str, reason: &'static str) -> ImageError {
+fn unsafe_path(member: &str, reason: PathError) -> ImageError {
     ImageError::Archive {
         what: WHAT.to_string(),
         source: TarError::Unsafe {

@@ -21,7 +21,7 @@ use nix::sys::stat::{SFlag, makedev};
 
 use crate::entry_at::{EntryAt, Metadata, ensure_directory};
 use crate::limits::LAYER_ENTRIES_MAX;
-use crate::tarball::{Kind, Member, Segment, TarError, TarReader};
+use crate::tarball::{Kind, Member, PathError, Segment, TarError, TarReader};
 use attributes::{XATTR_DEFAULT_ACL, is_allowed_xattr, is_layer_xattr};
 use whiteout::WHITEOUT_PREFIX;
 
@@ -105,7 +105,7 @@ impl From<ExtractError> for io::Error {
 /// An [`ExtractError`] without the member's name.
 pub(crate) enum Failure {
     Tar(TarError),
-    Unsafe(&'static str),
+    Unsafe(PathError),
     System(io::Error),
 }
 
@@ -130,13 +130,13 @@ pub struct ExtractStats {
 ///
 /// # Errors
 /// Returns the reason if `..` escapes the destination.
-pub fn clean(path: &[u8]) -> Result<Vec<&[u8]>, &'static str> {
+pub fn clean(path: &[u8]) -> Result<Vec<&[u8]>, PathError> {
     let mut parts = Vec::new();
     for part in path.split(|byte| *byte == b'/') {
         match part {
             b"" | b"." => {}
             b".." => {
-                parts.pop().ok_or("path escapes the root")?;
+                parts.pop().ok_or(PathError::EscapesRoot)?;
             }
             _ => parts.push(part),
         }
@@ -259,7 +259,7 @@ impl<'a> Extractor<'a> {
             // The member `.` does not change the destination.
             return match member.kind == Kind::Directory {
                 true => Ok(()),
-                false => Err(Failure::Unsafe("the root must be a directory")),
+                false => Err(Failure::Unsafe(PathError::ReplacesRoot)),
             };
         };
         let name = path.file_name().unwrap_or_default();
@@ -403,11 +403,11 @@ impl<'a> Extractor<'a> {
     }
 
     fn hard_link(&mut self, place: &EntryAt, target: &[u8]) -> Result<(), Failure> {
-        let target = self.path_of(target)?.ok_or(Failure::Unsafe("hard link to the root"))?;
+        let target = self.path_of(target)?.ok_or(Failure::Unsafe(PathError::LinkToRoot))?;
         let target = EntryAt::find(self.root, &target, self.options.resolve)?;
         match target.file_type()? {
-            Some(SFlag::S_IFDIR) => Err(Failure::Unsafe("hard link to a directory")),
-            None => Err(Failure::Unsafe("hard link to a file that is not in the archive")),
+            Some(SFlag::S_IFDIR) => Err(Failure::Unsafe(PathError::LinkToDirectory)),
+            None => Err(Failure::Unsafe(PathError::LinkToMissingFile)),
             Some(_) if target.is_same_file(place)? => Ok(()),
             Some(_) => Ok(self.create(place, || place.create_hard_link(&target))?),
         }

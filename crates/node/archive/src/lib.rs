@@ -38,4 +38,6 @@ pub use extract::{ExtractError, ExtractOptions, ExtractStats, Extractor, Overwri
 #[cfg(target_os = "linux")]
 pub use gantry_sys::path::Resolve;
 pub use pack::Packing;
-pub use tarball::{Entry, Kind, Member, Segment, TarError, TarReader, TarWriter, is_tar_header};
+pub use tarball::{
+    Entry, FormatError, Kind, Member, PathError, Segment, TarError, TarReader, TarWriter, is_tar_header,
+};

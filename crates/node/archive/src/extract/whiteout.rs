@@ -9,6 +9,7 @@ use nix::sys::stat::{FileStat, SFlag};
 
 use crate::entry_at::EntryAt;
 use crate::extract::Failure;
+use crate::tarball::PathError;
 
 /// The prefix of a member that hides a file of a lower layer (OCI image specification, "Whiteouts").
 pub const WHITEOUT_PREFIX: &[u8] = b".wh.";
@@ -37,7 +38,7 @@ pub(crate) fn apply(place: &EntryAt, name: &[u8]) -> Result<bool, Failure> {
     }
     let hidden = &name[WHITEOUT_PREFIX.len()..];
     if hidden.is_empty() || hidden == b"." || hidden == b".." {
-        return Err(Failure::Unsafe("whiteout without a file name"));
+        return Err(Failure::Unsafe(PathError::UnnamedWhiteout));
     }
     let place = place.sibling(OsStr::from_bytes(hidden));
     let existing = place.file_type()?;

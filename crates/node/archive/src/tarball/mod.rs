@@ -8,10 +8,12 @@
 mod header;
 mod pax;
 mod reader;
+mod reason;
 mod sparse;
 mod writer;
 
 pub use reader::{Kind, Member, TarReader};
+pub use reason::{FormatError, PathError};
 pub use sparse::Segment;
 pub use writer::{Entry, TarWriter};
 
@@ -33,7 +35,7 @@ pub enum TarError {
         /// The offset in the decompressed stream.
         position: u64,
         /// The reason.
-        reason: &'static str,
+        reason: FormatError,
     },
     /// A member uses an unsupported feature.
     #[error("member '{member}': {reason}")]
@@ -49,7 +51,7 @@ pub enum TarError {
         /// The member's path.
         member: String,
         /// The reason.
-        reason: &'static str,
+        reason: PathError,
     },
     /// The archive exceeds a limit.
     #[error("more than {limit} {unit}")]

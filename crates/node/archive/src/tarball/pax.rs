@@ -1,5 +1,7 @@
 //! Pax extension records: `LENGTH KEY=VALUE\n`, where the value is arbitrary bytes (POSIX.1-2001, `pax`).
 
+use super::reason::FormatError;
+
 /// The prefix of extended attributes.
 const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
 
@@ -28,11 +30,11 @@ pub(super) struct PaxSparse {
 }
 
 /// Reads all records of a pax header.
-pub(super) fn parse(mut data: &[u8]) -> Result<Pax, &'static str> {
+pub(super) fn parse(mut data: &[u8]) -> Result<Pax, FormatError> {
     let mut pax = Pax::default();
     // Some writers pad with zeros.
     while data.first().is_some_and(|byte| *byte != 0) {
-        let (key, value, rest) = record(data).ok_or("malformed pax record")?;
+        let (key, value, rest) = record(data).ok_or(FormatError::PaxRecord)?;
         pax.set(key, value)?;
         data = rest;
     }
@@ -51,7 +53,7 @@ fn record(data: &[u8]) -> Option<Record<'_>> {
 }
 
 impl Pax {
-    fn set(&mut self, key: &[u8], value: &[u8]) -> Result<(), &'static str> {
+    fn set(&mut self, key: &[u8], value: &[u8]) -> Result<(), FormatError> {
         if let Some(name) = key.strip_prefix(XATTR_PREFIX) {
             self.xattrs.push((name.to_vec(), value.to_vec()));
             return Ok(());
@@ -64,25 +66,25 @@ impl Pax {
         match key {
             b"path" => self.path = given.then(|| value.to_vec()),
             b"linkpath" => self.link = given.then(|| value.to_vec()),
-            b"size" => self.size = optional(given, text_number(value), "pax size is not a number")?,
-            b"uid" => self.uid = optional(given, text_number(value), "pax uid is not a number")?,
-            b"gid" => self.gid = optional(given, text_number(value), "pax gid is not a number")?,
-            b"mtime" => self.mtime = optional(given, seconds(value), "pax mtime is not a number")?,
+            b"size" => self.size = optional(given, text_number(value), "pax size")?,
+            b"uid" => self.uid = optional(given, text_number(value), "pax uid")?,
+            b"gid" => self.gid = optional(given, text_number(value), "pax gid")?,
+            b"mtime" => self.mtime = optional(given, seconds(value), "pax mtime")?,
             _ => {}
         }
         Ok(())
     }
 
-    fn set_sparse(&mut self, key: &[u8], value: &[u8]) -> Result<(), &'static str> {
+    fn set_sparse(&mut self, key: &[u8], value: &[u8]) -> Result<(), FormatError> {
         let sparse = self.sparse.get_or_insert_default();
-        let number = || text_number(value).ok_or("GNU.sparse record is not a number");
+        let number = || text_number(value).ok_or(FormatError::NotANumber("GNU.sparse record"));
         match key {
             b"GNU.sparse.major" => sparse.major = number()?,
             b"GNU.sparse.minor" => sparse.minor = number()?,
             b"GNU.sparse.offset" | b"GNU.sparse.numbytes" => sparse.map.push(number()?),
             b"GNU.sparse.map" if !value.is_empty() => {
                 let map: Option<Vec<u64>> = value.split(|byte| *byte == b',').map(text_number).collect();
-                sparse.map = map.ok_or("GNU.sparse.map is not a list of numbers")?;
+                sparse.map = map.ok_or(FormatError::SparseMap)?;
             }
             b"GNU.sparse.realsize" | b"GNU.sparse.size" => sparse.real_size = Some(number()?),
             b"GNU.sparse.name" => sparse.name = Some(value.to_vec()),
@@ -92,11 +94,11 @@ impl Pax {
     }
 }
 
-fn optional<T>(given: bool, value: Option<T>, reason: &'static str) -> Result<Option<T>, &'static str> {
+fn optional<T>(given: bool, value: Option<T>, field: &'static str) -> Result<Option<T>, FormatError> {
     match (given, value) {
         (false, _) => Ok(None),
         (true, Some(value)) => Ok(Some(value)),
-        (true, None) => Err(reason),
+        (true, None) => Err(FormatError::NotANumber(field)),
     }
 }
 

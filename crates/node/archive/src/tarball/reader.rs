@@ -8,6 +8,7 @@ use tar::{EntryType, GnuExtSparseHeader, Header};
 use super::TarError;
 use super::header::{checksum_matches, number};
 use super::pax::{self, Pax};
+use super::reason::FormatError;
 use super::sparse::{MapParser, Segment, SegmentList};
 use crate::limits::{Limits, PATH_BYTES_MAX, TAR_BLOCK_BYTES, TAR_EXTENSION_BYTES_MAX};
 
@@ -214,7 +215,7 @@ impl<R: Read> TarReader<R> {
             TAR_BLOCK_BYTES => {}
             // Probably text or a web page rather than a truncated archive.
             _ if self.position < TAR_BLOCK_BYTES as u64 => {
-                return Err(self.malformed("input is shorter than one header"));
+                return Err(self.malformed(FormatError::ShortInput));
             }
             _ => return Err(self.truncated()),
         }
@@ -225,7 +226,7 @@ impl<R: Read> TarReader<R> {
         }
         let header = Header::from_byte_slice(&block);
         if !checksum_matches(&block, &header.as_old().cksum) {
-            return Err(self.malformed("header checksum mismatch"));
+            return Err(self.malformed(FormatError::Checksum));
         }
         Ok(Some(block))
     }
@@ -259,7 +260,7 @@ impl<R: Read> TarReader<R> {
             mtime: match pax.mtime {
                 Some(mtime) => mtime,
                 None => (
-                    number(&old.mtime).ok_or_else(|| self.malformed("mtime is not a number"))?,
+                    number(&old.mtime).ok_or_else(|| self.malformed(FormatError::NotANumber("mtime")))?,
                     0,
                 ),
             },
@@ -302,7 +303,7 @@ impl<R: Read> TarReader<R> {
         let Some(ustar) = header.as_ustar().map(|ustar| (ustar.dev_major, ustar.dev_minor)) else {
             let gnu = header
                 .as_gnu()
-                .ok_or_else(|| self.malformed("device node in a format without device numbers"))?;
+                .ok_or_else(|| self.malformed(FormatError::NoDeviceNumbers))?;
             return self.device_numbers(&gnu.dev_major, &gnu.dev_minor);
         };
         self.device_numbers(&ustar.0, &ustar.1)
@@ -314,7 +315,7 @@ impl<R: Read> TarReader<R> {
             number(field)
                 .and_then(|value| u32::try_from(value).ok())
                 .filter(|value| value >> bits == 0)
-                .ok_or_else(|| self.malformed("device number out of range"))
+                .ok_or_else(|| self.malformed(FormatError::DeviceRange))
         };
         Ok((bounded(major, 12)?, bounded(minor, 20)?))
     }
@@ -339,9 +340,7 @@ impl<R: Read> TarReader<R> {
                 reason: "unknown GNU pax sparse format: expected 0.0, 0.1 or 1.0",
             });
         }
-        let real_size = pax
-            .real_size
-            .ok_or_else(|| self.malformed("sparse file without a real size"))?;
+        let real_size = pax.real_size.ok_or_else(|| self.malformed(FormatError::NoRealSize))?;
         if pax.major == 0 {
             let segments = SegmentList::from_map(&pax.map).and_then(|list| list.finish(real_size, stored));
             return Ok((Some(segments.map_err(|reason| self.malformed(reason))?), real_size));
@@ -350,7 +349,7 @@ impl<R: Read> TarReader<R> {
         let mut block = [0; TAR_BLOCK_BYTES];
         loop {
             let Some(rest) = self.body.checked_sub(TAR_BLOCK_BYTES as u64) else {
-                return Err(self.malformed("sparse map is longer than its member"));
+                return Err(self.malformed(FormatError::LongSparseMap));
             };
             self.fill_exact(&mut block)?;
             self.body = rest;
@@ -365,7 +364,7 @@ impl<R: Read> TarReader<R> {
     fn gnu_segments(&mut self, header: &Header, stored: u64) -> Result<(Option<Vec<Segment>>, u64), TarError> {
         let gnu = header
             .as_gnu()
-            .ok_or_else(|| self.malformed("sparse file without a GNU header"))?;
+            .ok_or_else(|| self.malformed(FormatError::NoGnuHeader))?;
         let real_size = self.field(&gnu.realsize, "real size")?;
         let mut list = SegmentList::default();
         list.push_header(gnu).map_err(|reason| self.malformed(reason))?;
@@ -394,7 +393,7 @@ impl<R: Read> TarReader<R> {
 
     fn extension_body(&mut self, size: u64) -> Result<Vec<u8>, TarError> {
         if size > TAR_EXTENSION_BYTES_MAX {
-            return Err(self.malformed("extension header too long"));
+            return Err(self.malformed(FormatError::LongExtension));
         }
         self.start_body(size)?;
         let mut data = vec![0; size as usize];
@@ -471,10 +470,10 @@ impl<R: Read> TarReader<R> {
 
     fn check_path(&self, path: &[u8]) -> Result<(), TarError> {
         if path.len() > PATH_BYTES_MAX {
-            return Err(self.malformed("path too long"));
+            return Err(self.malformed(FormatError::LongPath));
         }
         if path.contains(&0) {
-            return Err(self.malformed("path contains a NUL byte"));
+            return Err(self.malformed(FormatError::NulInPath));
         }
         Ok(())
     }
@@ -483,21 +482,15 @@ impl<R: Read> TarReader<R> {
         let id = pax.or_else(|| number(field)).and_then(|id| u32::try_from(id).ok());
         // chown(2) treats the maximum ID as "leave unchanged".
         id.filter(|id| *id != u32::MAX)
-            .ok_or_else(|| self.malformed("owner out of range"))
+            .ok_or_else(|| self.malformed(FormatError::OwnerRange))
     }
 
     fn field(&self, field: &[u8], what: &'static str) -> Result<u64, TarError> {
         let value = number(field).and_then(|value| u64::try_from(value).ok());
-        value.ok_or_else(|| {
-            self.malformed(match what {
-                "size" => "size is not a number",
-                "mode" => "mode is not a number",
-                _ => "header field is not a number",
-            })
-        })
+        value.ok_or_else(|| self.malformed(FormatError::NotANumber(what)))
     }
 
-    const fn malformed(&self, reason: &'static str) -> TarError {
+    const fn malformed(&self, reason: FormatError) -> TarError {
         TarError::Malformed {
             position: self.position,
             reason,

@@ -3,6 +3,7 @@
 use tar::{GnuExtSparseHeader, GnuHeader, GnuSparseHeader};
 
 use super::header::number;
+use super::reason::FormatError;
 use crate::limits::SPARSE_SEGMENTS_MAX;
 
 /// A data region of a sparse file. Everything outside the segments is a hole.
@@ -24,58 +25,58 @@ pub(super) struct SegmentList {
 
 impl SegmentList {
     /// Reads alternating offsets and lengths.
-    pub(super) fn from_map(map: &[u64]) -> Result<Self, &'static str> {
+    pub(super) fn from_map(map: &[u64]) -> Result<Self, FormatError> {
         let mut list = Self::default();
         for pair in map.chunks(2) {
             let [offset, length] = pair else {
-                return Err("sparse segment without a length");
+                return Err(FormatError::NoSegmentLength);
             };
             list.push(*offset, *length)?;
         }
         Ok(list)
     }
 
-    pub(super) fn push(&mut self, offset: u64, length: u64) -> Result<(), &'static str> {
+    pub(super) fn push(&mut self, offset: u64, length: u64) -> Result<(), FormatError> {
         if self.segments.len() >= SPARSE_SEGMENTS_MAX {
-            return Err("sparse file with too many segments");
+            return Err(FormatError::TooManySegments);
         }
         if offset < self.end {
-            return Err("sparse segments overlap or are out of order");
+            return Err(FormatError::SegmentOrder);
         }
-        self.end = offset.checked_add(length).ok_or("sparse segment end overflows")?;
+        self.end = offset.checked_add(length).ok_or(FormatError::SegmentOverflow)?;
         self.data += length;
         self.segments.push(Segment { offset, length });
         Ok(())
     }
 
     /// Returns the segments if they fit in a file of `real_size` bytes and total `data` bytes.
-    pub(super) fn finish(self, real_size: u64, data: u64) -> Result<Vec<Segment>, &'static str> {
+    pub(super) fn finish(self, real_size: u64, data: u64) -> Result<Vec<Segment>, FormatError> {
         if i64::try_from(real_size).is_err() {
-            return Err("sparse file too large");
+            return Err(FormatError::LargeSparseFile);
         }
         if self.end > real_size {
-            return Err("sparse segment past the end of its file");
+            return Err(FormatError::SegmentPastEnd);
         }
         if self.data != data {
-            return Err("sparse segments do not add up to the member's data");
+            return Err(FormatError::SegmentTotal);
         }
         Ok(self.segments)
     }
 
-    pub(super) fn push_header(&mut self, header: &GnuHeader) -> Result<(), &'static str> {
+    pub(super) fn push_header(&mut self, header: &GnuHeader) -> Result<(), FormatError> {
         self.push_blocks(&header.sparse)
     }
 
-    pub(super) fn push_extension(&mut self, header: &GnuExtSparseHeader) -> Result<(), &'static str> {
+    pub(super) fn push_extension(&mut self, header: &GnuExtSparseHeader) -> Result<(), FormatError> {
         self.push_blocks(&header.sparse)
     }
 
-    fn push_blocks(&mut self, blocks: &[GnuSparseHeader]) -> Result<(), &'static str> {
+    fn push_blocks(&mut self, blocks: &[GnuSparseHeader]) -> Result<(), FormatError> {
         for block in blocks.iter().filter(|block| !block.is_empty()) {
             let field = |bytes| {
                 number(bytes)
                     .and_then(|value| u64::try_from(value).ok())
-                    .ok_or("sparse segment is not a number")
+                    .ok_or(FormatError::NotANumber("sparse segment"))
             };
             self.push(field(&block.offset)?, field(&block.numbytes)?)?;
         }
@@ -98,11 +99,11 @@ const NUMBER_DIGITS_MAX: usize = 20;
 
 impl MapParser {
     /// Consumes one block. Returns true once the map is complete.
-    pub(super) fn feed(&mut self, block: &[u8]) -> Result<bool, &'static str> {
+    pub(super) fn feed(&mut self, block: &[u8]) -> Result<bool, FormatError> {
         for byte in block {
             if *byte != b'\n' {
                 if self.line.len() >= NUMBER_DIGITS_MAX {
-                    return Err("sparse map line is not a number");
+                    return Err(FormatError::NotANumber("sparse map line"));
                 }
                 self.line.push(*byte);
                 continue;
@@ -110,14 +111,14 @@ impl MapParser {
             let text = std::str::from_utf8(&self.line).ok();
             let value = text.and_then(|text| text.parse().ok());
             self.line.clear();
-            if self.take(value.ok_or("sparse map line is not a number")?)? {
+            if self.take(value.ok_or(FormatError::NotANumber("sparse map line"))?)? {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    fn take(&mut self, value: u64) -> Result<bool, &'static str> {
+    fn take(&mut self, value: u64) -> Result<bool, FormatError> {
         let Some(remaining) = self.remaining else {
             self.remaining = Some(value);
             return Ok(value == 0);

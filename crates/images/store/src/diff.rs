@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use gantry_archive::{
-    Entry, Kind, Segment, TarWriter, WHITEOUT_OPAQUE, WHITEOUT_PREFIX, XATTR_OPAQUE, is_allowed_xattr, xattr,
+    Entry, Kind, Segment, TarWriter, WHITEOUT_OPAQUE, WHITEOUT_PREFIX, XATTR_OPAQUE, is_layer_xattr, xattr,
 };
 use gantry_sys::path::{Resolve, proc_path};
 use nix::fcntl::OFlag;
@@ -413,7 +413,7 @@ impl<W: Write> TarWalker<W> {
         let place = found.proc_path();
         for name in xattr::names(|buffer| llistxattr(&place, buffer)).map_err(io_error)? {
             let name = name.into_bytes();
-            if is_allowed_xattr(&name) {
+            if is_layer_xattr(&name) {
                 let value = found.attribute(&name).map_err(io_error)?;
                 attributes.push((name, value));
             } else if let Some(suffix) = overlay_name(&name) {

@@ -14,7 +14,7 @@ use gantry_image_store::{
 use gantry_model::{Digest, DurationMs, Timestamp};
 use rustix::fs::{CWD, FileType, Gid, Mode, Uid, XattrFlags, chownat, lsetxattr, makedev, mknodat};
 
-use crate::fixtures::{TestStore, names, reference, tree, xattr};
+use crate::fixtures::{ACL, TestStore, names, reference, tree, xattr};
 
 fn lease(world: &TestStore) -> Lease {
     world.store.lease(DurationMs::secs(600)).expect("a lease")
@@ -600,4 +600,23 @@ fn index_resolves_to_host_platform_and_keeps_other_images() {
         .expect("removed");
     assert_eq!(removed.deleted.len(), 3);
     assert_eq!(names(&other.dir().join("blobs/sha256")), [""; 0]);
+}
+
+#[test]
+fn layers_that_differ_only_in_an_acl_have_different_diff_ids() {
+    let world = TestStore::new();
+    let lease = lease(&world);
+    let mut diff_ids = BTreeSet::new();
+    for name in [None, Some("system.posix_acl_access"), Some("system.posix_acl_default")] {
+        let committed = layer(&world, &lease, None, Some(Timestamp(0)), |upper| {
+            let dir = upper.join("shared");
+            fs::create_dir(&dir).expect("create directory");
+            // The mode that the ACL implies.
+            fs::set_permissions(&dir, fs::Permissions::from_mode(0o750)).expect("a mode");
+            if let Some(name) = name {
+                lsetxattr(&dir, name, ACL, XattrFlags::empty()).expect("an ACL");
+            }
+        });
+        assert!(diff_ids.insert(committed.diff_id), "{name:?}");
+    }
 }

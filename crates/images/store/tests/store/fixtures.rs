@@ -11,6 +11,10 @@ use gantry_model::{Digest, ImageReference};
 use tar::{EntryType, Header};
 use tempfile::TempDir;
 
+/// `user::rwx user:9:r-x group::r-x mask::r-x other::---` (`linux/posix_acl_xattr.h`).
+pub const ACL: &[u8] =
+    b"\x02\0\0\0\x01\0\x07\0\0\0\0\0\x02\0\x05\0\x09\0\0\0\x04\0\x05\0\0\0\0\0\x10\0\x05\0\0\0\0\0\x20\0\0\0\0\0\0\0";
+
 /// Builds tars, including malicious ones.
 #[derive(Default)]
 pub struct TarBuilder {

@@ -19,9 +19,10 @@ pub fn is_allowed_xattr(name: &[u8]) -> bool {
     name == b"security.capability" || name.starts_with(b"user.") && !name.starts_with(b"user.overlay.")
 }
 
-/// Returns whether an extended attribute is unpacked from a layer. Unlike other archives, a layer always keeps the user IDs that its
+/// Returns whether an extended attribute belongs in a layer. Unlike other archives, a layer always keeps the user IDs that its
 /// ACLs refer to.
-pub(super) fn is_layer_xattr(name: &[u8]) -> bool {
+#[must_use]
+pub fn is_layer_xattr(name: &[u8]) -> bool {
     is_allowed_xattr(name) || name == XATTR_ACCESS_ACL.as_bytes() || name == XATTR_DEFAULT_ACL.as_bytes()
 }
 

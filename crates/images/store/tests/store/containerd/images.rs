@@ -12,7 +12,7 @@ use gantry_model::{Digest, Timestamp};
 use tar::EntryType;
 
 use super::run;
-use crate::fixtures::{TarBuilder, TestStore, gzip, header, sha256, zstd};
+use crate::fixtures::{ACL, TarBuilder, TestStore, gzip, header, sha256, zstd};
 
 /// The members of three layers, base layer first, in the notation of [`append`].
 const CASES: &[(&str, [&str; 3])] = &[
@@ -37,9 +37,6 @@ const CASES: &[(&str, [&str; 3])] = &[
     ("acls", ["f,acl d/,acl e/,default-acl", "d/f", ""]),
 ];
 
-/// `user::rwx user:9:r-x group::r-x mask::r-x other::---` (`linux/posix_acl_xattr.h`).
-const ACL: &[u8] =
-    b"\x02\0\0\0\x01\0\x07\0\0\0\0\0\x02\0\x05\0\x09\0\0\0\x04\0\x05\0\0\0\0\0\x10\0\x05\0\0\0\0\0\x20\0\0\0\0\0\0\0";
 /// `cap_net_bind_service=ep` (`linux/capability.h`).
 const CAPABILITY: &[u8] = &[1, 0, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 /// RFC 8878, section 3.1.2.

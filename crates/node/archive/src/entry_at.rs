@@ -234,7 +234,7 @@ impl EntryAt {
     }
 
     /// [`Metadata::apply`] for files that must not be opened.
-    fn apply_by_name(&self, metadata: &Metadata, mode: Option<Mode>) -> io::Result<()> {
+    pub(crate) fn apply_by_name(&self, metadata: &Metadata, mode: Option<Mode>) -> io::Result<()> {
         let directory = &self.directory;
         let name = self.name();
         let time = metadata.time();
@@ -243,10 +243,10 @@ impl EntryAt {
             let gid = Some(Gid::from_raw(gid));
             fchownat(directory, name, uid, gid, AtFlags::AT_SYMLINK_NOFOLLOW)?;
         }
+        metadata.set_xattrs(|name, value| lsetxattr(self.proc_path(), name, value, XattrFlags::empty()))?;
         if let Some(mode) = mode {
             fchmodat(directory, name, mode, FchmodatFlags::NoFollowSymlink)?;
         }
-        metadata.set_xattrs(|name, value| lsetxattr(self.proc_path(), name, value, XattrFlags::empty()))?;
         Ok(utimensat(
             directory,
             name,

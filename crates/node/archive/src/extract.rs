@@ -17,7 +17,7 @@ use std::rc::Rc;
 use gantry_sys::path::Resolve;
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
-use nix::sys::stat::{SFlag, makedev};
+use nix::sys::stat::{Mode, SFlag, makedev};
 
 use crate::entry_at::{EntryAt, Metadata, ensure_directory};
 use crate::limits::LAYER_ENTRIES_MAX;
@@ -273,7 +273,12 @@ impl<'a> Extractor<'a> {
             |kind, major: u32, minor: u32| place.create_node(kind, makedev(major.into(), minor.into()), &metadata);
         match member.kind {
             Kind::Directory => self.directory(&place, path, metadata)?,
-            Kind::HardLink => self.hard_link(&place, &member.link)?,
+            Kind::HardLink => {
+                self.hard_link(&place, &member.link)?;
+                if self.options.is_layer {
+                    self.set_link_metadata(&place, metadata)?;
+                }
+            }
             Kind::File if let Some(candidate) = self.other_layers.find(&path, member, &metadata) => {
                 self.shared_file(&place, member, &candidate, tar)?;
             }
@@ -411,6 +416,26 @@ impl<'a> Extractor<'a> {
             Some(_) if target.is_same_file(place)? => Ok(()),
             Some(_) => Ok(self.create(place, || place.create_hard_link(&target))?),
         }
+    }
+
+    /// Gives a file the attributes of its new hard link, as containerd does. Setting the owner clears the file's capabilities, unless
+    /// the link repeats them.
+    fn set_link_metadata(&mut self, link: &EntryAt, mut metadata: Metadata) -> io::Result<()> {
+        let status = link.status()?.ok_or(Errno::ENOENT)?;
+        if self.other_layers.is_linked(&status) {
+            if shared::is_unchanged_by(&status, &metadata) {
+                return Ok(());
+            }
+            self.stop_sharing()?;
+        }
+        let kind = gantry_sys::tree::file_type(&status);
+        if kind != SFlag::S_IFREG {
+            metadata
+                .xattrs
+                .retain(|(name, _)| !name.as_bytes().starts_with(b"user."));
+        }
+        let mode = Mode::from_bits_truncate(metadata.mode);
+        link.apply_by_name(&metadata, (kind != SFlag::S_IFLNK).then_some(mode))
     }
 
     fn write_data<R: Read>(&mut self, member: &Member, file: &mut File, tar: &mut TarReader<R>) -> Result<(), Failure> {

@@ -72,16 +72,39 @@ fn a_new_layer_neither_changes_nor_inherits_anything_of_an_old_one() {
     let mut executable = header(EntryType::Regular, "mode", "");
     executable.set_mode(0o4755);
     executable.set_size(content.len() as u64);
-    let mut link = header(EntryType::Link, "link", "relinked");
-    link.set_mode(0o4755);
     let new = new.file("second", &content).raw(&mut executable, content.as_bytes());
-    let new = unpack(&world, "x:2", new.raw(&mut link, b""));
+    let new = unpack(&world, "x:2", new.hard_link("link", "relinked"));
     for path in ["etc/crontab", "damaged", "second", "mode"] {
         assert_ne!(inode(&old, path), inode(&new, path), "{path}");
         assert!(fs::read_to_string(new.join(path)).unwrap() == content, "{path}");
     }
     assert_eq!(inode(&new, "link"), inode(&new, "relinked"));
-    for path in ["mode", "relinked"] {
-        assert_eq!(fs::metadata(old.join(path)).unwrap().mode() & 0o4000, 0, "{path}");
+    let is_linked = inode(&old, "relinked") == inode(&new, "relinked");
+    assert_ne!(is_linked, has_reflinks(&world, &old.join("large")));
+    assert_eq!(fs::metadata(old.join("mode")).unwrap().mode() & 0o4000, 0);
+}
+
+#[test]
+fn a_hard_link_changes_all_names_in_its_own_layer_and_none_in_another() {
+    let world = TestStore::new();
+    let old = unpack(&world, "x:1", layer());
+    let mut link = header(EntryType::Link, "third", "large");
+    link.set_mode(0o4755);
+    link.set_uid(7);
+    let new = unpack(
+        &world,
+        "x:2",
+        layer().hard_link("d/second", "large").raw(&mut link, b""),
+    );
+    for path in ["large", "d/second", "third"] {
+        let status = fs::metadata(new.join(path)).unwrap();
+        assert_eq!(
+            (status.mode() & 0o7777, status.uid(), status.nlink()),
+            (0o4755, 7, 3),
+            "{path}"
+        );
     }
+    assert!(fs::read_to_string(new.join("large")).unwrap() == noise(1 << 20, 0));
+    let status = fs::metadata(old.join("large")).unwrap();
+    assert_eq!((status.mode() & 0o7777, status.uid(), status.nlink()), (0o644, 0, 1));
 }

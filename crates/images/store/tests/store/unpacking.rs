@@ -20,6 +20,10 @@ fn owners_modes_times_and_capabilities_survive() {
     program.set_uid(12);
     program.set_gid(34);
     program.set_size(2);
+    let mut link = header(EntryType::Link, "bin/ping6", "bin/ping");
+    link.set_mode(0o4755);
+    link.set_uid(12);
+    link.set_gid(34);
     let mut directory = header(EntryType::Directory, "bin", "");
     directory.set_mode(0o1777);
     let tar = TarBuilder::default()
@@ -29,7 +33,11 @@ fn owners_modes_times_and_capabilities_survive() {
             ("mtime", b"1234567890.5"),
         ])
         .raw(&mut program, b"ok")
-        .hard_link("bin/ping6", "bin/ping")
+        .pax(&[
+            ("SCHILY.xattr.security.capability", &capability),
+            ("mtime", b"1234567890.5"),
+        ])
+        .raw(&mut link, b"")
         .symlink("sbin", "bin")
         .file("sbin/late", "through the link")
         .end();

@@ -28,7 +28,7 @@ pub fn is_layer_xattr(name: &[u8]) -> bool {
 
 /// Returns the allowed extended attributes of a member. Linux permits `user.*` only on files and directories (`xattr(7)`).
 pub(super) fn xattrs(member: &Member, is_allowed: fn(&[u8]) -> bool) -> Vec<(OsString, Vec<u8>)> {
-    let takes_user_xattrs = matches!(member.kind, Kind::File | Kind::Directory);
+    let takes_user_xattrs = matches!(member.kind, Kind::File | Kind::Directory | Kind::HardLink);
     member
         .xattrs
         .iter()

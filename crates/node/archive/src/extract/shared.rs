@@ -8,15 +8,19 @@
 //!
 //! **Invariant:** the inode of a linked file is never modified, because it belongs to another layer too.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use gantry_sys::path::Resolve;
+use gantry_sys::tree::{Entry, file_type, walk};
+use nix::sys::stat::{FileStat, SFlag, fstat, futimens};
+use nix::sys::time::TimeSpec;
 use rustix::fs::ioctl_ficlone;
 
 use super::{COPY_BUFFER_BYTES, Extractor, Failure};
@@ -61,6 +65,11 @@ impl OtherLayers {
         roots.find_map(|root| self.find_in(root, path, member.size, metadata))
     }
 
+    /// Returns whether a file of this layer belongs to another layer too.
+    pub(super) fn is_linked(&self, status: &FileStat) -> bool {
+        file_type(status) == SFlag::S_IFREG && self.linked.contains(&status.st_ino)
+    }
+
     fn find_in(&self, root: &OwnedFd, path: &Path, size: u64, metadata: &Metadata) -> Option<Candidate> {
         let file = File::from(Resolve::NoSymlinks.open_regular(root, path).ok()?);
         let status = file.metadata().ok().filter(|status| status.len() == size)?;
@@ -88,6 +97,38 @@ fn has_metadata(place: &EntryAt, status: &std::fs::Metadata, metadata: &Metadata
         && xattrs.iter().all(|(name, _)| is_node_specific(name.as_bytes()))
 }
 
+/// Returns whether a linked file, which has no extended attributes, already has this metadata.
+pub(super) fn is_unchanged_by(status: &FileStat, metadata: &Metadata) -> bool {
+    metadata.owner == Some((status.st_uid, status.st_gid))
+        && metadata.mode == status.st_mode & 0o7777
+        && metadata.mtime == (status.st_mtime, status.st_mtime_nsec)
+        && metadata.xattrs.is_empty()
+}
+
+/// Replaces a name of a linked file with a link to `copy`, or else with a new copy.
+fn replace_with_copy(entry: &Entry<'_>, copy: Option<&EntryAt>) -> io::Result<()> {
+    let parent = fstat(entry.parent)?;
+    let place = EntryAt::new(Rc::new(entry.parent.try_clone_to_owned()?), entry.name);
+    let mut original = File::from(Resolve::NoSymlinks.open_regular(entry.parent, Path::new(entry.name))?);
+    let metadata = Metadata {
+        owner: Some((entry.status.st_uid, entry.status.st_gid)),
+        mode: entry.status.st_mode & 0o7777,
+        mtime: (entry.status.st_mtime, entry.status.st_mtime_nsec),
+        xattrs: place.xattrs()?,
+    };
+    place.remove_file()?;
+    if let Some(copy) = copy {
+        place.create_hard_link(copy)?;
+    } else {
+        let mut file = place.create_file()?;
+        io::copy(&mut original, &mut file)?;
+        metadata.apply(&file)?;
+    }
+    // The directory may already have its final time.
+    let mtime = TimeSpec::new(parent.st_mtime, parent.st_mtime_nsec);
+    Ok(futimens(entry.parent, &mtime, &mtime)?)
+}
+
 /// The result of reading a member until it differs from a file.
 struct Comparison {
     /// The bytes at the start that are equal.
@@ -101,6 +142,24 @@ impl Extractor<'_> {
     pub fn share_with(&mut self, roots: Vec<OwnedFd>) {
         self.other_layers.roots = roots;
         self.other_layers.buffer = vec![0; COPY_BUFFER_BYTES];
+    }
+
+    /// Replaces the linked files with copies, which may be modified. Only a walk finds all names of a file, so all files are replaced
+    /// and no more are linked: an archive could otherwise cause a walk for each member.
+    pub(super) fn stop_sharing(&mut self) -> io::Result<()> {
+        let other_layers = std::mem::take(&mut self.other_layers);
+        let root = self.root;
+        let mut copies: BTreeMap<u64, PathBuf> = BTreeMap::new();
+        walk(root, |entry| -> io::Result<()> {
+            if !other_layers.is_linked(entry.status) {
+                return Ok(());
+            }
+            if let Some(path) = copies.get(&entry.status.st_ino) {
+                return replace_with_copy(entry, Some(&EntryAt::find(root, path, Resolve::NoSymlinks)?));
+            }
+            copies.insert(entry.status.st_ino, entry.path.to_path_buf());
+            replace_with_copy(entry, None)
+        })
     }
 
     /// Extracts a regular file that may be equal to `candidate`.

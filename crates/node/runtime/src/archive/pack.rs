@@ -189,7 +189,14 @@ impl<'a, W: Write> Packer<'a, W> {
         if let Some(first) = self.first_link(status, entry_name) {
             let link = first.as_os_str().as_bytes();
             entry.kind = Kind::HardLink;
-            return self.tar.begin(&Entry { link, ..entry });
+            // In an imported archive, a link clears the capabilities of its file unless it repeats them.
+            let capability = match kind == Kind::File {
+                true => capability_of(&File::from(Resolve::NoSymlinks.open_regular(dir, Path::new(name))?)),
+                false => None,
+            };
+            let capability = capability.map(|value| (b"security.capability".to_vec(), value));
+            let xattrs = capability.as_slice();
+            return self.tar.begin(&Entry { link, xattrs, ..entry });
         }
         if kind == Kind::Symlink {
             let target = readlinkat(dir, name)?;

@@ -29,6 +29,14 @@ const CASES: &[(&str, [&str; 3])] = &[
     ("opaque-last", ["d/e/old", "d/ d/e/f d/.wh..wh..opq", ""]),
     ("whiteout-then-file", ["f", ".wh.f f .wh.absent", ""]),
     ("hard-links", ["f g=f h=g l->f m=l", "g", ".wh.f"]),
+    (
+        "hard-link-attributes",
+        ["f g=f h=f,owner e l->e m=l,owner p,fifo q=p,owner", "", ""],
+    ),
+    (
+        "hard-link-xattrs",
+        ["a,capability b=a c d=c,capability e,xattr f=e,acl", "", ""],
+    ),
     ("duplicates", ["f g=f f d/ d/ e e/ c/f c", "", ""]),
     ("replaced-by-symlink", ["d/ d/e/ l/ l/e/ l->d", "", ""]),
     ("special-files", ["p,fifo c,device d/,v7", "", ""]),
@@ -184,6 +192,7 @@ pub fn exported() -> Vec<Layer> {
     let tar = TarBuilder::default()
         .pax(&[("SCHILY.xattr.security.capability", CAPABILITY)])
         .file("ping", "ping")
+        .pax(&[("SCHILY.xattr.security.capability", CAPABILITY)])
         .hard_link("ping6", "ping");
     let image = world.import(&tar.end(), "linked").expect("valid tar");
     let mut exported = Vec::new();
@@ -196,7 +205,8 @@ pub fn exported() -> Vec<Layer> {
 fn append(tar: TarBuilder, case: &str, member: &str, env: &Seeded) -> TarBuilder {
     let (member, property) = member.split_once(',').unwrap_or((member, ""));
     let path = format!("{case}/{member}");
-    if let Some((path, target)) = path.split_once('=') {
+    let link = path.split_once('=');
+    if let Some((path, target)) = link.filter(|_| property.is_empty()) {
         return tar.hard_link(path, &format!("{case}/{target}"));
     }
     let note = env.random_below(1 << 60).to_string();
@@ -204,7 +214,10 @@ fn append(tar: TarBuilder, case: &str, member: &str, env: &Seeded) -> TarBuilder
     if let Some((path, target)) = path.split_once("->") {
         return tar.pax(&records).symlink(path, target);
     }
-    let mut header = header(EntryType::Regular, &path, "");
+    let mut header = match link {
+        Some((path, target)) => header(EntryType::Link, path, &format!("{case}/{target}")),
+        None => header(EntryType::Regular, &path, ""),
+    };
     if path.ends_with('/') {
         header.set_entry_type(EntryType::Directory);
         header.set_mode(choose(env, &[0o1000, 0]) | env.random_below(0o1000) as u32);
@@ -214,6 +227,12 @@ fn append(tar: TarBuilder, case: &str, member: &str, env: &Seeded) -> TarBuilder
     match property {
         "" => {}
         "setgid" => header.set_mode(0o2750),
+        "owner" => {
+            header.set_uid(7);
+            header.set_mode(0o4711);
+            header.set_mtime(5);
+        }
+        "xattr" => records.push(("SCHILY.xattr.user.other", b"1".as_slice())),
         "fifo" => header.set_entry_type(EntryType::Fifo),
         "device" => {
             header.set_entry_type(EntryType::Char);

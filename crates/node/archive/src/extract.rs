@@ -382,8 +382,6 @@ impl<'a> Extractor<'a> {
                 // The whiteout hid the directory of a lower layer, whose content must stay hidden.
                 whiteout::set_opaque(place)?;
             }
-        } else if self.options.is_layer {
-            implied::unmark(place)?;
         }
         // A default ACL is set last, so that the attributes of a file depend only on its own member.
         let (default_acl, xattrs): (Vec<_>, Vec<_>) = metadata
@@ -404,7 +402,11 @@ impl<'a> Extractor<'a> {
             xattrs,
             ..metadata
         }
-        .apply(place.open_directory()?)
+        .apply(place.open_directory()?)?;
+        if self.options.is_layer && existing.is_some() {
+            implied::mark_listed(place)?;
+        }
+        Ok(())
     }
 
     fn hard_link(&mut self, place: &EntryAt, target: &[u8]) -> Result<(), Failure> {

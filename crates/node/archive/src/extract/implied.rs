@@ -6,6 +6,7 @@
 //!
 //! **Invariant:** only directories are changed, and the result does not depend on earlier runs, whether complete or not.
 
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io;
@@ -21,13 +22,16 @@ use nix::fcntl::OFlag;
 use nix::sys::stat::fstat;
 use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr, lgetxattr};
 
-use super::attributes::is_layer_xattr;
+use super::attributes::{is_allowed_xattr, is_layer_xattr};
 use crate::entry_at::{EntryAt, IMPLIED_DIRECTORY_MODE, Metadata};
 use crate::xattr;
 
 /// Marks an implied directory, and holds the stamp on the root of a layer that has any. Overlayfs neither shows nor copies attributes
 /// with this prefix, and no archive can set them.
 const XATTR_IMPLIED: &str = "trusted.overlay.gantry.implied";
+
+/// Begins the mark of a directory that is listed after its files. The names of its own extended attributes follow, each after a NUL.
+const LISTED_PREFIX: &[u8] = b"listed";
 
 /// What an implied directory inherits.
 #[derive(PartialEq, Eq)]
@@ -81,12 +85,20 @@ fn mark(directory: impl AsFd) -> rustix::io::Result<()> {
     fsetxattr(directory, XATTR_IMPLIED, b"y", XattrFlags::empty())
 }
 
-/// Records that the layer lists a directory after all.
-pub(super) fn unmark(directory: &EntryAt) -> io::Result<()> {
-    match fremovexattr(directory.open_directory()?, XATTR_IMPLIED) {
-        Ok(()) | Err(rustix::io::Errno::NODATA | rustix::io::Errno::OPNOTSUPP) => Ok(()),
-        Err(error) => Err(error.into()),
+/// Records that the layer lists a directory after all, with the extended attributes that it has now.
+pub(super) fn mark_listed(place: &EntryAt) -> io::Result<()> {
+    let directory = place.open_directory()?;
+    if read_mark(|buffer| fgetxattr(&directory, XATTR_IMPLIED, buffer))?.is_none() {
+        return Ok(());
     }
+    let mut value = LISTED_PREFIX.to_vec();
+    for (name, _) in place.xattrs()? {
+        if is_allowed_xattr(name.as_bytes()) {
+            value.push(0);
+            value.extend_from_slice(name.as_bytes());
+        }
+    }
+    Ok(fsetxattr(&directory, XATTR_IMPLIED, &value, XattrFlags::empty())?)
 }
 
 /// Returns the value of the mark that `read` reads, if there is one.
@@ -126,10 +138,13 @@ pub fn inherit_directories(layer: &Path, lower: &[PathBuf], stamp: &str) -> io::
 
 fn inherit(entry: &Entry<'_>, lower: &[File]) -> io::Result<()> {
     let directory = Rc::new(open_directory(entry.parent, entry.name)?);
-    if read_mark(|buffer| fgetxattr(&directory, XATTR_IMPLIED, buffer))?.is_none() {
+    let Some(mark) = read_mark(|buffer| fgetxattr(&directory, XATTR_IMPLIED, buffer))? else {
         return Ok(());
-    }
+    };
     let source = find_directory(lower, entry.path)?.map(Rc::new);
+    if let Some(listed) = mark.strip_prefix(LISTED_PREFIX) {
+        return inherit_unlisted(&directory, source.as_ref(), listed);
+    }
     // containerd copies the time too, and it remains if an opaque marker is the only member below the directory.
     let times = match &source {
         Some(source) if std::fs::read_dir(proc_path(&directory))?.next().is_none() => fstat(source)?,
@@ -154,6 +169,33 @@ fn inherit(entry: &Entry<'_>, lower: &[File]) -> io::Result<()> {
         xattrs: wanted.xattrs,
     };
     metadata.apply(&directory)
+}
+
+/// Gives a directory those extended attributes of `source` that are not among the NUL-separated names `listed`.
+fn inherit_unlisted(directory: &Rc<OwnedFd>, source: Option<&Rc<OwnedFd>>, listed: &[u8]) -> io::Result<()> {
+    let wanted = match source {
+        Some(source) => unlisted_xattrs(source, listed)?,
+        None => Vec::new(),
+    };
+    let current = unlisted_xattrs(directory, listed)?;
+    if current == wanted {
+        return Ok(());
+    }
+    for (name, _) in &current {
+        fremovexattr(directory, name.as_os_str())?;
+    }
+    for (name, value) in &wanted {
+        fsetxattr(directory, name.as_os_str(), value, XattrFlags::empty())?;
+    }
+    Ok(())
+}
+
+/// ACLs are left out, because they would grant access that the layer does not list.
+fn unlisted_xattrs(directory: &Rc<OwnedFd>, listed: &[u8]) -> io::Result<Vec<(OsString, Vec<u8>)>> {
+    let listed: BTreeSet<&[u8]> = listed.split(|byte| *byte == 0).collect();
+    let mut xattrs = Attributes::read(directory)?.xattrs;
+    xattrs.retain(|(name, _)| is_allowed_xattr(name.as_bytes()) && !listed.contains(name.as_bytes()));
+    Ok(xattrs)
 }
 
 /// Opens `path` in the first layer that has it, unless it is no directory there. As in containerd, each layer is searched on its own:

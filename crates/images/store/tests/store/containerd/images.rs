@@ -18,7 +18,8 @@ use crate::fixtures::{ACL, TarBuilder, TestStore, gzip, header, sha256, zstd};
 const CASES: &[(&str, [&str; 3])] = &[
     ("implied", ["d/ d/e/", "d/e/f", "d/e/g d/new/f"]),
     ("implied-after-a-gap", ["d/", "f", "d/f"]),
-    ("implied-then-listed", ["d/", "d/f d/", "d/g"]),
+    ("implied-then-listed", ["d/,xattr", "d/f d/", "d/g"]),
+    ("listed-twice", ["d/,xattr e/,xattr", "d/ d/ e/f e/,xattr e/", ""]),
     ("implied-in-setgid", ["d/,setgid d/e/f", "d/new/f", ""]),
     ("implied-over-whiteout", ["d/ d/old", ".wh.d", "d/f"]),
     ("implied-over-file", ["d/", "d", "d/f"]),

@@ -256,7 +256,9 @@ impl Transfer {
         };
         let reuse = match request.namespace.is_empty() {
             true => Reuse::Any,
-            false => Reuse::Proven,
+            false => Reuse::Proven {
+                previous: self.store().previous_version(&request.namespace, &self.reference),
+            },
         };
         let mut pulled = Vec::new();
         for reference in self.references(request.all_tags).await? {

@@ -56,7 +56,19 @@ pub enum Reuse {
     Any,
     /// Those that the same registry has sent before, and now offers to the caller in this repository. A registry that never had a
     /// blob cannot send it, and one that has it decides who may read it.
-    Proven,
+    Proven {
+        /// An image that the caller may read, whose unpacked files the new layers may share.
+        previous: Option<Digest>,
+    },
+}
+
+impl Reuse {
+    const fn previous(self) -> Option<Digest> {
+        match self {
+            Self::Any => None,
+            Self::Proven { previous } => previous,
+        }
+    }
 }
 
 /// The parameters of a pull.
@@ -155,7 +167,9 @@ impl Pull<'_> {
             for entry in &layers {
                 self.tracker(entry).update(Phase::Extracting, 0);
             }
-            self.blocking(move |store| store.unpack(image).map(drop)).await?;
+            let previous = self.request.reuse.previous();
+            self.blocking(move |store| store.unpack_after(image, previous).map(drop))
+                .await?;
         }
         for entry in layers {
             self.tracker(entry)
@@ -382,14 +396,16 @@ impl Pull<'_> {
         let writer = tokio::task::spawn_blocking(move || -> Result<(), ImageError> {
             let mut chunks = ChunkReader::new(receiver);
             match unpack_into {
-                Some(image) => store.resume_layer(&pull_lease.lease, image, &blob, offset, &mut chunks)?,
+                Some(image) => {
+                    store.resume_layer(&pull_lease.lease, (image, reuse.previous()), &blob, offset, &mut chunks)?
+                }
                 None => store.resume_blob(&blob, offset, &mut chunks)?,
             }
             // The store reads nothing if it has the blob by now.
             match (chunks.is_complete, reuse) {
                 (true, _) => {}
                 (false, Reuse::Any) => return Ok(()),
-                (false, Reuse::Proven) => check_content(chunks, digest)?,
+                (false, Reuse::Proven { .. }) => check_content(chunks, digest)?,
             }
             store.record_registry(digest, &registry);
             Ok(())

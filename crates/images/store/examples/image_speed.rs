@@ -148,7 +148,7 @@ fn receive(from: &Store, to: &Store, image: &ImageInfo) -> Outcome {
                         let next = queue.lock().expect("lock poisoned").next();
                         let Some(blob) = next else { return Ok(()) };
                         let source = open(from, blob.digest)?;
-                        to.resume_layer(&lease, image.digest, &blob, 0, source)?;
+                        to.resume_layer(&lease, (image.digest, None), &blob, 0, source)?;
                     }
                 })
             })

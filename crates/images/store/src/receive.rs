@@ -31,14 +31,14 @@ const TRANSFER_WAIT_MAX: Duration = Duration::from_secs(10);
 impl Store {
     /// Receives and concurrently unpacks the layer `blob` of an image whose manifest and config are present. `offset`
     /// must be [`Store::partial_len`], or 0 to restart. The lease retains the layer until [`Store::commit_image`]
-    /// registers the complete image. Several layers may be received in parallel.
+    /// registers the complete image. Several layers may be received in parallel. `previous` is as in [`Store::unpack_after`].
     ///
     /// # Errors
     /// As [`Store::resume_blob`]. Also fails if the layer cannot be unpacked, in which case the blob is still stored.
     pub fn resume_layer(
         &self,
         lease: &Lease,
-        image: Digest,
+        (image, previous): (Digest, Option<Digest>),
         blob: &Descriptor,
         offset: u64,
         source: impl Read,
@@ -47,7 +47,7 @@ impl Store {
         lease.retain(GcNode::Blob(blob.digest))?;
         let incoming = Arc::default();
         let (received, unpacked) = thread::scope(|scope| {
-            let unpacking = scope.spawn(|| self.unpack_incoming(lease, image, blob.digest, None, &incoming));
+            let unpacking = scope.spawn(|| self.unpack_incoming(lease, image, blob.digest, previous, &incoming));
             // Keep receiving if unpacking fails: only the digest shows whether the layer or the transfer is at fault.
             let received = self.receive_blob(blob, offset, source, &incoming);
             (received, unpacking.join())

@@ -34,6 +34,10 @@ impl Image {
             .enumerate()
             .map(|(at, size)| tar_of(&format!("file-{at}"), &noise(seed + at as u64, *size)))
             .collect();
+        Self::of_tars(architecture, &layers)
+    }
+
+    pub fn of_tars(architecture: &str, layers: &[Vec<u8>]) -> Self {
         let diff_ids: Vec<_> = layers.iter().map(|tar| digest_of(tar).to_string()).collect();
         let config = json!({
             "architecture": architecture, "os": "linux", "config": {"Cmd": ["/file-0"]},
@@ -90,7 +94,7 @@ pub fn index_of(images: &[(&str, &Image)]) -> Vec<u8> {
     serde_json::to_vec(&index).expect("JSON")
 }
 
-fn tar_of(name: &str, content: &[u8]) -> Vec<u8> {
+pub fn tar_of(name: &str, content: &[u8]) -> Vec<u8> {
     let mut header = tar::Header::new_ustar();
     header.set_size(content.len() as u64);
     header.set_mode(0o644);
@@ -106,7 +110,7 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Returns deterministic incompressible bytes.
-fn noise(seed: u64, size: usize) -> Vec<u8> {
+pub fn noise(seed: u64, size: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
     let mut bytes = Vec::with_capacity(size + 8);
     while bytes.len() < size {

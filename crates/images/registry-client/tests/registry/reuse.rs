@@ -1,5 +1,7 @@
 //! Pulls for a caller who may not read every image of the store.
 
+use std::os::unix::fs::MetadataExt;
+use std::process::Command;
 use std::sync::Arc;
 
 use gantry_image_store::Store;
@@ -15,7 +17,9 @@ async fn pull(store: &Arc<Store>, registry: &FakeRegistry, name: &str) -> Result
         platforms: Platforms::Host,
         keychain: &anonymous(),
         unpack: true,
-        reuse: Reuse::Proven,
+        reuse: Reuse::Proven {
+            previous: store.previous_version("shop", &reference(registry, name)),
+        },
     };
     client(plain(&[registry])).pull(store, request, &|_| {}).await.map(drop)
 }
@@ -76,4 +80,31 @@ async fn naming_stored_blobs_does_not_obtain_them() {
         .await
         .expect("the registry has one platform");
     assert!(store.blob_size(copy.digest()).is_some() && store.info(copy.digest()).is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_update_shares_files_with_the_previous_version() {
+    let registry = FakeRegistry::start().await;
+    let old = Image::new(1, &[1_100_000]);
+    let new = rebuilt(1, 1_100_000);
+    registry.add_image("app", "v1", &old);
+    registry.add_image("app", "v2", &new);
+    let (dir, store) = store();
+    pull(&store, &registry, "app:v1").await.expect("the registry has it");
+    store.record_use(old.digest(), "shop", &reference(&registry, "app:v1"));
+    pull(&store, &registry, "app:v2").await.expect("the registry has it");
+
+    let file = store.unpack(new.digest()).expect("unpacked")[0].join("file-0");
+    let mut reflink = Command::new("cp");
+    reflink.arg("--reflink=always").arg(&file).arg(dir.path());
+    let has_reflinks = reflink.output().expect("cp is installed").status.success();
+    let is_linked = file.metadata().expect("the file exists").nlink() == 2;
+    assert_ne!(is_linked, has_reflinks);
+}
+
+/// Creates an image with the same file as `Image::new(seed, &[size])`, in a layer with another diff ID.
+fn rebuilt(seed: u64, size: usize) -> Image {
+    let mut tar = crate::image::tar_of("file-0", &crate::image::noise(seed, size));
+    tar.extend_from_slice(&[0; 512]);
+    Image::of_tars("amd64", &[tar])
 }

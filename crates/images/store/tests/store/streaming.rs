@@ -83,9 +83,9 @@ fn layers_are_unpacked_on_arrival_in_any_order() {
                 let lease = &lease;
                 let from = &from;
                 scope.spawn(move || {
-                    let received = to
-                        .store
-                        .resume_layer(lease, image.digest, blob, 0, source(from, blob.digest, 0));
+                    let received =
+                        to.store
+                            .resume_layer(lease, (image.digest, None), blob, 0, source(from, blob.digest, 0));
                     received.expect("received");
                 });
             }
@@ -116,12 +116,12 @@ fn a_stalled_transfer_does_not_block_another_of_the_same_layer() {
         let stalling = start
             .chain(Pause { reached, resumed })
             .chain(source(&from, blob.digest, 1000));
-        let stalled = scope.spawn(|| to.store.resume_layer(&lease, image.digest, blob, 0, stalling));
+        let stalled = scope.spawn(|| to.store.resume_layer(&lease, (image.digest, None), blob, 0, stalling));
         has_stalled.recv().expect("the first transfer stalls");
         assert_eq!(to.store.partial_len(blob.digest), 0);
         let whole = source(&from, blob.digest, 0);
         to.store
-            .resume_layer(&lease, image.digest, blob, 0, whole)
+            .resume_layer(&lease, (image.digest, None), blob, 0, whole)
             .expect("received");
         assert_eq!(names(&to.dir().join("layers")).len(), 1);
         resume.send(()).expect("the first transfer still waits");
@@ -139,7 +139,7 @@ fn interrupted_layer_resumes_after_a_restart() {
     let broken = FailingReader(source(&from, blob.digest, 0).take(cut));
     let error = to
         .store
-        .resume_layer(&lease(&to.store), image.digest, blob, 0, broken)
+        .resume_layer(&lease(&to.store), (image.digest, None), blob, 0, broken)
         .expect_err("truncated");
     assert!(matches!(error, ImageError::Source { .. }), "{error}");
     to.assert_no_leftovers();
@@ -151,7 +151,7 @@ fn interrupted_layer_resumes_after_a_restart() {
     let lease = lease(&store);
     let rest = source(&from, blob.digest, cut);
     store
-        .resume_layer(&lease, image.digest, blob, cut, rest)
+        .resume_layer(&lease, (image.digest, None), blob, cut, rest)
         .expect("download resumes");
     assert_eq!(
         names(&dir.join("layers")).len(),
@@ -172,7 +172,7 @@ fn corrupt_transfer_is_reported_as_digest_mismatch() {
     let lease = lease(&to.store);
     let error = to
         .store
-        .resume_layer(&lease, image.digest, blob, 0, bytes.as_slice())
+        .resume_layer(&lease, (image.digest, None), blob, 0, bytes.as_slice())
         .expect_err("corrupt");
     assert!(matches!(error, ImageError::DigestMismatch { .. }), "{error}");
     assert_eq!(to.store.partial_len(blob.digest), 0);
@@ -200,7 +200,7 @@ fn malicious_layer_is_rejected_while_streaming() {
     let lease = lease(&to.store);
     let error = to
         .store
-        .resume_layer(&lease, image.digest, &blob, 0, source(&from, blob.digest, 0));
+        .resume_layer(&lease, (image.digest, None), &blob, 0, source(&from, blob.digest, 0));
     let error = error.expect_err("malicious layer");
     assert!(matches!(error, ImageError::Archive { .. }), "{error}");
     to.assert_untouched();

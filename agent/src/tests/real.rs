@@ -653,7 +653,7 @@ fn exits_and_failed_checks_cause_restarts_and_missing_programs_are_rejected() {
         assert!(rejected.message.contains("/bin/absent"), "{rejected:?}");
         let rejected = host.until_phase(4, Phase::Rejected).await;
         assert!(
-            rejected.message.contains("is not available on any running node"),
+            rejected.message.contains("on any running node (start a node"),
             "{rejected:?}"
         );
 

@@ -95,6 +95,15 @@ impl Peers {
         };
         let located = self.locate(request).await?;
         origin.sources = located.holders.iter().filter_map(Source::of).collect();
+        // The servers know the content, but list only the holders that are ready.
+        if origin.sources.is_empty() && !located.digest.is_empty() {
+            let object = format!("content {}", origin.wanted);
+            return Err(
+                ApiError::not_found(object, "is not available on any running node").hint(
+                    "start a node that stores it, see `gantry image ls`; if none returns, push, build or pull it again",
+                ),
+            );
+        }
         if origin.grant.is_empty() {
             origin.grant = located.grant;
         }

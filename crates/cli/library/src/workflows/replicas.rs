@@ -6,9 +6,11 @@ use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::{Client, Query};
 use gantry_env::{Env, System};
-use gantry_model::object::{ConditionKind, NodeStatus, Replica, ReplicaStatus, Service, ServiceStatus, Slot};
+use gantry_model::object::{
+    ConditionKind, Node, NodeStatus, PreparationState, Replica, ReplicaStatus, Service, ServiceStatus, Slot,
+};
 use gantry_model::phase::{Desired, Health, Phase};
-use gantry_model::{ApiError, NodeId, ServiceId, Timestamp};
+use gantry_model::{ApiError, NodeId, ReplicaId, ServiceId, Timestamp};
 
 use super::names;
 use crate::args::Global;
@@ -71,7 +73,51 @@ pub async fn replicas(global: &Global, client: &Client, args: &ReplicaArgs) -> R
     let down = nodes.iter().filter(|node| node.status == NodeStatus::Down);
     let down_since: BTreeMap<_, _> = down.map(|node| (node.id, node.status_since)).collect();
     let statuses = statuses(client, &replicas).await;
-    Ok(table(replicas, &statuses, &names, &down_since, System.now()))
+    let progress = image_progress(&replicas, &statuses, &nodes);
+    Ok(table(
+        replicas,
+        (&statuses, &progress),
+        &names,
+        &down_since,
+        System.now(),
+    ))
+}
+
+/// Describes for each serving replica how far the node of its successor is with the images. A caller who may not read the reports of
+/// nodes gets the summary of the service instead, for one replica.
+fn image_progress(
+    replicas: &[Replica],
+    statuses: &BTreeMap<ServiceId, ServiceStatus>,
+    nodes: &[Node],
+) -> BTreeMap<ReplicaId, String> {
+    let nodes: BTreeMap<NodeId, &Node> = nodes.iter().map(|node| (node.id, node)).collect();
+    let mut summarized = BTreeSet::new();
+    let mut messages = BTreeMap::new();
+    for replica in replicas
+        .iter()
+        .filter(|replica| replica.is_ready() && replica.observed.message.is_empty())
+    {
+        let Some(preparation) = replica.preparation() else {
+            continue;
+        };
+        let node = nodes.get(&preparation.node);
+        if let Some(node) = node.filter(|node| !node.facts.prepared_images.is_empty()) {
+            let report = preparation
+                .images
+                .keys()
+                .filter_map(|digest| node.prepared_image(&replica.namespace, digest))
+                .filter(|report| report.state != PreparationState::Ready)
+                .min_by_key(|report| report.state != PreparationState::Failed);
+            messages.extend(report.map(|report| (replica.id, format!("node {}: {}", node.name, report.message))));
+        } else if let Some(summary) = statuses
+            .get(&replica.service)
+            .and_then(|status| status.preparation_of(replica))
+            && summarized.insert(replica.service)
+        {
+            messages.insert(replica.id, summary.to_string());
+        }
+    }
+    messages
 }
 
 /// Returns the statuses of the replicas' services, as far as the caller may list them.
@@ -97,15 +143,7 @@ const fn is_shown(replica: &Replica, is_newest: bool) -> bool {
 }
 
 /// Returns the sort key: service, then slot, then newest first.
-pub fn order(
-    replica: &Replica,
-) -> (
-    String,
-    String,
-    Slot,
-    std::cmp::Reverse<Timestamp>,
-    gantry_model::ReplicaId,
-) {
+pub fn order(replica: &Replica) -> (String, String, Slot, std::cmp::Reverse<Timestamp>, ReplicaId) {
     (
         replica.namespace.to_string(),
         replica.service_name.to_string(),
@@ -117,7 +155,7 @@ pub fn order(
 
 fn table(
     replicas: Vec<Replica>,
-    statuses: &BTreeMap<ServiceId, ServiceStatus>,
+    (statuses, progress): (&BTreeMap<ServiceId, ServiceStatus>, &BTreeMap<ReplicaId, String>),
     nodes: &BTreeMap<NodeId, String>,
     down_since: &BTreeMap<NodeId, Timestamp>,
     now: Timestamp,
@@ -140,8 +178,8 @@ fn table(
             ),
             None => {
                 let of_service = statuses.get(&replica.service);
-                let message = match of_service.and_then(|status| status.preparation_of(&replica)) {
-                    Some(progress) => progress.to_string(),
+                let message = match progress.get(&replica.id) {
+                    Some(progress) => progress.clone(),
                     None => replica.status_message().into_owned(),
                 };
                 let (status, message) =
@@ -260,9 +298,10 @@ const fn desired_name(desired: Desired) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use gantry_model::Name;
     use gantry_model::explain::Explanation;
+    use gantry_model::object::{NodeFacts, Preparation, PreparedImage};
     use gantry_model::phase::{Exit, Observed};
-    use gantry_model::{Name, ReplicaId};
 
     use super::*;
 
@@ -324,8 +363,61 @@ ID              NAME         NODE    STATUS                   RESTARTS   MESSAGE
 0000000000002   shop/web.2   -       pending 3m               0          no suitable node: 1 node is drained
 0000000000003   shop/web.3   alpha   failed 3m ago (exit 1)   3          gave up
 ";
-        let text = table(replicas, &BTreeMap::new(), &nodes, &BTreeMap::new(), Timestamp(180_000)).render(false);
+        let text = table(
+            replicas,
+            (&BTreeMap::new(), &BTreeMap::new()),
+            &nodes,
+            &BTreeMap::new(),
+            Timestamp(180_000),
+        )
+        .render(false);
         assert_eq!(text, expected);
+    }
+
+    #[test]
+    fn a_replica_shows_only_the_progress_of_its_successors_node() {
+        let mut replicas = Vec::new();
+        let mut nodes: Vec<Node> = Vec::new();
+        for (slot, state) in [
+            (1_u32, PreparationState::Fetching),
+            (2, PreparationState::Fetching),
+            (3, PreparationState::Ready),
+        ] {
+            let id = NodeId(slot.into());
+            let running = Observed {
+                phase: Phase::Running,
+                ready: true,
+                ..Observed::default()
+            };
+            let mut serving = replica(slot, running);
+            serving.extra.preparation = Some(Box::new(Preparation {
+                node: id,
+                is_fallback: false,
+                revision: 2,
+                images: [("digest".to_string(), "web:2".to_string())].into(),
+            }));
+            let report = PreparedImage {
+                namespace: serving.namespace.clone(),
+                digest: "digest".to_string(),
+                state,
+                message: format!("{slot} MiB"),
+            };
+            let facts = NodeFacts {
+                prepared_images: vec![report],
+                ..NodeFacts::default()
+            };
+            let node = serde_json::json!({
+                "id": id, "name": format!("n{slot}"), "address": "192.0.2.1:7601", "subnet": "10.128.0.0/24",
+                "status": "ready", "status_since": 1, "joined_at": 1, "facts": facts,
+            });
+            nodes.push(serde_json::from_value(node).expect("a valid node"));
+            replicas.push(serving);
+        }
+        let progress = image_progress(&replicas, &BTreeMap::new(), &nodes);
+        assert_eq!(
+            Vec::from_iter(progress.into_values()),
+            ["node n1: 1 MiB", "node n2: 2 MiB"]
+        );
     }
 
     #[test]
@@ -379,7 +471,13 @@ ID              NAME         NODE    STATUS                   RESTARTS   MESSAGE
         let replicas = vec![replica(1, at(Phase::Running)), replica(2, at(Phase::Failed))];
         let nodes = [(NodeId(1), "alpha".to_string())].into();
         let down_since = [(NodeId(1), Timestamp(60_000))].into();
-        let table = table(replicas, &BTreeMap::new(), &nodes, &down_since, Timestamp(240_000));
+        let table = table(
+            replicas,
+            (&BTreeMap::new(), &BTreeMap::new()),
+            &nodes,
+            &down_since,
+            Timestamp(240_000),
+        );
         let [running, failed] = [0, 1].map(|row| &table.rows[row].cells);
         assert_eq!(running[3], "unknown 3m");
         assert_eq!(running[5], "node alpha is down; last reported as running");

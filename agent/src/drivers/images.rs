@@ -485,6 +485,18 @@ impl NodeImages {
         self.obtain(lookup, digest).await
     }
 
+    /// Returns whether a server confirms that the cluster has a tag whose name belongs to an external registry.
+    pub(crate) async fn has_external_tag(&self, reference: &str) -> bool {
+        let request = LocateImageRequest {
+            reference: reference.to_string(),
+            ..LocateImageRequest::default()
+        };
+        let Ok(Ok(located)) = tokio::time::timeout(TAG_CHECK_TIMEOUT.to_std(), self.peers.locate(request)).await else {
+            return false;
+        };
+        !located.digest.is_empty() && !located.is_cluster_registry && image_namespace(reference).is_none()
+    }
+
     /// Fetches the image that a lookup has found, and gives it its tag on this node.
     async fn obtain(&self, lookup: Lookup<'_>, digest: Digest) -> Result<(), ApiError> {
         let name = lookup.reference.to_string();

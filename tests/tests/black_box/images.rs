@@ -140,6 +140,18 @@ fn run_and_build_follow_a_tag_that_has_moved() {
 }
 
 #[test]
+fn a_failed_forced_pull_points_to_the_image_of_the_cluster() {
+    let cluster = &start_with_app(1);
+    let image = "127.0.0.1:1/app:v1";
+    let _ = on_node(cluster, &["image", "tag", "app:v1", image]);
+    let output = gantry(cluster, NODE, &["run", "--rm", "--pull", "always", image, "true"]);
+    assert!(
+        output.code != 0 && output.err.contains("omit `--pull always`"),
+        "{output:?}"
+    );
+}
+
+#[test]
 fn history_and_inspect_describe_an_image() {
     let cluster = &start_with_app(1);
     let _ = on_node(cluster, &["image", "tag", "app:v1", "team/app:v2"]);

@@ -53,7 +53,11 @@ pub(super) async fn image(
         None => is_present(service, reference, spec.platform.as_deref())?,
     };
     match spec.pull {
-        PullPolicy::Always => pull(service, spec, auth, progress).await?,
+        PullPolicy::Always => {
+            if let Err(error) = pull(service, spec, auth, progress).await {
+                return Err(suggest_cluster_image(service, reference, error).await);
+            }
+        }
         PullPolicy::Missing | PullPolicy::Every(_) if !is_here => {
             if !fetch_from_cluster(service, spec).await? {
                 pull(service, spec, auth, progress).await?;
@@ -68,6 +72,20 @@ pub(super) async fn image(
     }
     let ready = service.shared.drivers.images.ensure("", &spec.container).await;
     ready.map_err(|failure| ApiError::unavailable(String::new(), failure.reason))
+}
+
+/// Adds to the hint of a failed pull that the cluster has the tag. That image is not used instead, because it may be an outdated copy of
+/// the registry's.
+async fn suggest_cluster_image(service: &NodeService, reference: &str, mut error: ApiError) -> ApiError {
+    if service.images.has_external_tag(reference).await {
+        if !error.hint.is_empty() {
+            error.hint.push_str("; or ");
+        }
+        error
+            .hint
+            .push_str("omit `--pull always` to use the image that the cluster now has under this tag");
+    }
+    error
 }
 
 /// Tries to fetch the image from other nodes. The cluster's platforms are unknown, so a request for a specific platform

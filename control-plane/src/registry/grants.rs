@@ -142,3 +142,30 @@ fn resolve(state: &State, reference: &str, namespace: &str) -> Option<String> {
         None => state.tag(&reference.to_string()).map(|tag| tag.digest.clone()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use gantry_model::object::NodeFacts;
+
+    use super::*;
+
+    fn node(id: u64, zone: &str) -> Node {
+        let node = serde_json::json!({
+            "id": NodeId(id), "name": format!("n{id}"), "address": "192.0.2.1:7601", "subnet": "10.128.0.0/24",
+            "labels": {"zone": zone}, "status": "ready", "status_since": 1, "joined_at": 1, "facts": NodeFacts::default(),
+        });
+        serde_json::from_value(node).expect("a valid node")
+    }
+
+    #[test]
+    fn sources_in_the_own_zone_come_first_and_receivers_precede_holders() {
+        let receivers = [node(1, "a"), node(2, "a"), node(3, "b")];
+        let holders = [node(4, "a"), node(5, "b"), node(1, "a")];
+        for (zone, expected) in [("a", [1, 2, 4, 5]), ("b", [3, 5, 1, 4]), ("c", [1, 2, 4, 5])] {
+            let zone = zone.to_string();
+            let sources = best_first(receivers.iter().collect(), holders.iter().collect(), Some(&zone));
+            let ids: Vec<NodeId> = sources.iter().map(|source| source.id).collect();
+            assert_eq!(ids, expected.map(NodeId), "zone {zone}");
+        }
+    }
+}

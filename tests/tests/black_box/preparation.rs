@@ -58,6 +58,13 @@ fn start() -> (Cluster, Value) {
     (cluster, old)
 }
 
+/// Returns a cluster in which h3 has begun a slow fetch for an update of `shop/db`.
+pub(crate) fn start_slow_update() -> Cluster {
+    let (cluster, _) = start();
+    let _ = cluster.gantry(&["apply", "-f", &manifest(&cluster, "busybox:v2")]).ok();
+    cluster
+}
+
 fn on_source(cluster: &Cluster, script: &str) {
     let _ = cluster.lab.exec(SOURCE, &["sh", "-c", script]).ok();
 }

@@ -1,4 +1,4 @@
-//! Runs the Playwright suite in `control-plane/console/e2e` against three servers and two nodes.
+//! Runs the Playwright suite in `control-plane/console/e2e` against a cluster.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -12,22 +12,37 @@ const IMAGE: &str = "busybox:1";
 
 #[test]
 fn the_console_works_in_a_browser() {
-    run_specs(&["--grep-invert", "actions.spec.ts"]);
+    run_specs(start_cluster, &["--grep-invert", "actions.spec.ts|progress.spec.ts"]);
 }
 
 #[test]
 fn the_console_acts_in_a_browser() {
-    run_specs(&["actions.spec.ts"]);
+    run_specs(start_cluster, &["actions.spec.ts"]);
 }
 
 /// The part of the suite that CI runs.
 #[test]
 fn a_user_logs_in_and_follows_a_rollout_in_a_browser() {
-    run_specs(&["login.spec.ts", "rollout.spec.ts"]);
+    run_specs(start_cluster, &["login.spec.ts", "rollout.spec.ts"]);
+}
+
+#[test]
+fn the_console_shows_the_progress_of_a_fetch() {
+    run_specs(crate::preparation::start_slow_update, &["progress.spec.ts"]);
+}
+
+fn start_cluster() -> Cluster {
+    let cluster = Cluster::start(ClusterSpec {
+        servers: 3,
+        agents: 2,
+        lease_s: 20,
+    });
+    cluster.import_busybox(&[IMAGE]);
+    cluster
 }
 
 /// Runs the part of the suite that these arguments of Playwright select.
-fn run_specs(selection: &[&str]) {
+fn run_specs(start: fn() -> Cluster, selection: &[&str]) {
     let package = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo runs the tests"));
     let console = package.join("../control-plane/console");
     if !Path::new(CHROMIUM).exists() {
@@ -40,12 +55,7 @@ fn run_specs(selection: &[&str]) {
     if !console.join("embed/dist").exists() {
         return eprintln!("SKIP: the web console is not built; deploy/build-console needs Node.js");
     }
-    let cluster = Cluster::start(ClusterSpec {
-        servers: 3,
-        agents: 2,
-        lease_s: 20,
-    });
-    cluster.import_busybox(&[IMAGE]);
+    let cluster = start();
     let admin = add_user(&cluster, "alice", "cluster-admin");
     let viewer = add_user(&cluster, "victor", "view");
     let mut proxy = Proxy::start(&cluster, &[]);

@@ -5,8 +5,11 @@ use std::fs;
 use std::io::Read;
 use std::sync::Arc;
 
-use gantry_image_store::{BlockKey, DeltaBase, Descriptor, IncomingBlob, LayerCompression, Lease, Store, is_delta_of};
-use gantry_model::{Digest, DurationMs};
+use gantry_env::{Env, Seeded, System};
+use gantry_image_store::{
+    BlockKey, DeltaBase, Descriptor, DiskUsage, GcPolicy, IncomingBlob, LayerCompression, Lease, Store, is_delta_of,
+};
+use gantry_model::{ByteSize, Digest, DurationMs};
 
 use crate::fixtures::{TarBuilder, TestStore, docker_archive, names, noise, reference, tree};
 
@@ -137,6 +140,40 @@ fn an_assembled_layer_survives_a_reboot_and_is_verified() {
     fs::write(layer.join("new"), noise(5000, 3)).unwrap();
     assert_eq!(store.verify(&NONE, true).unwrap().len(), 1);
     assert!(store.lacks_blobs(update.new) && store.unpack(update.new).is_err());
+}
+
+#[test]
+fn only_an_unused_image_without_blobs_is_deleted_after_two_days() {
+    for (hours, is_used, has_blob, is_deleted) in [
+        (47, false, false, false),
+        (49, true, false, false),
+        (49, false, true, false),
+        (49, false, false, true),
+    ] {
+        let update = Update::small();
+        update.assemble();
+        if has_blob {
+            update.send(update.layer.digest);
+            update.receiver.store.commit_image(update.new).unwrap();
+        } else {
+            update.receiver.store.commit_runnable(update.new).unwrap();
+        }
+        let dir = update.receiver.dir();
+        drop((update.lease, update.receiver.store));
+        let later = System.now().after(DurationMs::secs(hours * 3600));
+        let store = Store::open_with(&dir, Arc::new(Seeded::new(0, later))).unwrap();
+        let usage = DiskUsage {
+            total: ByteSize(100),
+            used: ByteSize(0),
+        };
+        let in_use = BTreeSet::from_iter(is_used.then_some(update.new));
+        let deleted = store.collect(&GcPolicy::default(), usage, &in_use).unwrap().deleted;
+        assert_eq!(
+            deleted,
+            Vec::from_iter(is_deleted.then_some(update.new)),
+            "{hours} h, used: {is_used}, blob: {has_blob}"
+        );
+    }
 }
 
 #[test]

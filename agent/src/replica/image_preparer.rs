@@ -6,9 +6,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gantry_lifecycle::Failure;
+use gantry_model::assignment::NodeAssignment;
 use gantry_model::limits::{CONTAINER_MESSAGE_BYTES_MAX, truncate};
-use gantry_model::object::{ImageRequest, PreparationState, PreparedImage};
+use gantry_model::object::{ImageRequest, PREPARED_IMAGES_MAX, PreparationState, PreparedImage};
 use gantry_model::spec::ContainerSpec;
+use gantry_model::volume_move::MovePhase;
 use gantry_model::{DurationMs, Name};
 use gantry_rpc::task::JoinSetExt;
 use gantry_rpc::turns::Turns;
@@ -47,7 +49,8 @@ impl ImagePreparer {
     }
 
     /// Starts the new requests, and cancels those that the leader has withdrawn.
-    pub(super) fn follow(&mut self, shared: &Arc<Shared>, requests: &[ImageRequest]) {
+    pub(super) fn follow(&mut self, shared: &Arc<Shared>, node: &NodeAssignment) {
+        let requests = requests_of(node);
         while self.tasks.try_join_next().is_some() {}
         self.requested.retain(|key, (request, task)| {
             let is_wanted = requests.contains(request);
@@ -59,7 +62,7 @@ impl ImagePreparer {
             }
             is_wanted
         });
-        for request in requests {
+        for request in &requests {
             self.requested.entry(key_of(request)).or_insert_with(|| {
                 shared
                     .dynamic_info
@@ -69,6 +72,25 @@ impl ImagePreparer {
             });
         }
     }
+}
+
+/// Returns the requests of the leader, and then the images for which volume moves wait. A move shares its fetch with the request, which
+/// reports the progress.
+fn requests_of(node: &NodeAssignment) -> Vec<ImageRequest> {
+    let mut requests = node.images_to_prepare.clone();
+    for assignment in &node.volume_moves {
+        if assignment.phase == MovePhase::Copying
+            && let Ok(namespace) = Name::new(&assignment.namespace)
+        {
+            requests.extend(assignment.images.iter().map(|(digest, image)| ImageRequest {
+                namespace: namespace.clone(),
+                digest: digest.clone(),
+                image: image.clone(),
+            }));
+        }
+    }
+    requests.truncate(PREPARED_IMAGES_MAX);
+    requests
 }
 
 fn key_of(request: &ImageRequest) -> (Name, String) {

@@ -326,7 +326,7 @@ impl Supervisor {
             self.remove_worker(id);
         }
         if let Some(node) = self.set.node() {
-            self.images.follow(&self.shared, &node.images_to_prepare);
+            self.images.follow(&self.shared, node);
         }
         let set = &self.set;
         self.shared.outbox.retain_removed(|id| set.replica(id).is_some());

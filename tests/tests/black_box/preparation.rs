@@ -105,3 +105,24 @@ fn a_failure_to_fetch_the_new_image_stops_nothing_and_says_why() {
     until_prints(&cluster, &["explain", "db"], "node h3: failed to prepare image");
     assert_serves(&cluster, &old);
 }
+
+#[test]
+fn a_volume_move_shows_the_fetch_that_it_waits_for() {
+    let (cluster, _) = start();
+    let cache = "  cache: {image: 'busybox:v2', command: [sleep, '100000'], init: true, volumes: ['cache:/data']}
+volumes: {data: {}, cache: {}}";
+    let text = std::fs::read_to_string(manifest(&cluster, "busybox:v1")).expect("the manifest exists");
+    let text = text.replace("volumes: {data: {}}", cache);
+    let _ = cluster
+        .gantry(&["node", "update", "h3", "--availability", "pause"])
+        .ok();
+    let _ = cluster
+        .gantry(&["apply", "-f", &cluster.manifest("compose.yaml", &text)])
+        .ok();
+    let _ = cluster.until_ready("cache", 1);
+    let _ = cluster
+        .gantry(&["node", "update", "h3", "--availability", "active"])
+        .ok();
+    let _ = cluster.gantry(&["volume", "move", "shop_cache", "h3", "--detach"]).ok();
+    until_prints(&cluster, &["explain", "cache.1"], "to node h3: copying: fetching image");
+}

@@ -65,7 +65,10 @@ pub fn describe(state: &State, record: &VolumeMove) -> String {
     let has_progress = total > ByteSize::ZERO && record.transfer.origin != Origin::Adopted;
     let progress = has_progress.then(|| format!("{copied} of {total}"));
     let detail = match record.phase {
-        MovePhase::Copying => stop_blocker(state, record).or(progress),
+        MovePhase::Copying => match state.awaited_image(record) {
+            Some(report) => Some(report.message.clone()),
+            None => stop_blocker(state, record).or(progress),
+        },
         MovePhase::Aborted => record.failure.clone(),
         MovePhase::Standby if state.holds_users(record) => Some("the original is lost".to_string()),
         MovePhase::Standby => record.failure.clone(),

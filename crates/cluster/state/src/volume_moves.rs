@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use gantry_model::object::{Service, VolumeRecord};
+use gantry_model::object::{PreparationState, PreparedImage, Service, VolumeRecord};
 use gantry_model::spec::{LocalKind, StandbyPolicy, VolumePolicy};
 use gantry_model::volume_move::{CopyState, MoveAssignment, MovePhase, MoveReport, Origin, Transfer, VolumeMove};
 use gantry_model::{ByteSize, MoveId, NodeId, Timestamp};
@@ -136,6 +136,17 @@ impl State {
             }
         };
         needed.map(assignment).collect()
+    }
+
+    /// What the target of a move reports about an image that it does not have yet.
+    #[must_use]
+    pub fn awaited_image(&self, record: &VolumeMove) -> Option<&PreparedImage> {
+        let target = self.node(record.transfer.target)?;
+        let volume = record.keys.iter().find_map(|key| self.volume(key))?;
+        self.images_to_fetch(record, target.id)
+            .into_keys()
+            .filter_map(|digest| target.prepared_image(&volume.user.namespace, &digest))
+            .find(|report| report.state != PreparationState::Ready)
     }
 
     fn images_to_fetch(&self, record: &VolumeMove, node: NodeId) -> BTreeMap<String, String> {

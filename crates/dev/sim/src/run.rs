@@ -22,6 +22,8 @@ pub struct RunResult {
     pub moves: usize,
     /// Numbers of released and of adopted replicas.
     pub transfers: (usize, usize),
+    /// Number of images that nodes have prepared.
+    pub prepared_images: usize,
     /// Simulated duration in milliseconds.
     pub ended_at: u64,
 }
@@ -44,6 +46,7 @@ pub fn run(script: &Script, bug: Option<InjectedBug>, verbose: bool) -> RunResul
         entries: world.check.committed(),
         moves: world.check.moves.len(),
         transfers: world.check.transfers,
+        prepared_images: world.nodes.iter().map(|node| node.prepared_count).sum(),
         ended_at: world.now,
     }
 }
@@ -55,6 +58,7 @@ pub fn shrink(script: &Script, bug: Option<InjectedBug>, invariant: &str, runs_m
     let fails = |steps: &[Step]| {
         let script = Script {
             seed: script.seed,
+            prepares_images: script.prepares_images,
             steps: steps.to_vec(),
         };
         run(&script, bug, false)
@@ -63,6 +67,7 @@ pub fn shrink(script: &Script, bug: Option<InjectedBug>, invariant: &str, runs_m
     };
     Script {
         seed: script.seed,
+        prepares_images: script.prepares_images,
         steps: shrink_steps(script.steps.clone(), fails, runs_max),
     }
 }

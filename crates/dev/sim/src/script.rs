@@ -42,6 +42,9 @@ pub struct Script {
     pub seed: u64,
     /// The steps, ordered by time.
     pub steps: Vec<Step>,
+    /// Whether nodes prepare images before replicas stop, and the cluster has a second image.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub prepares_images: bool,
 }
 
 /// A timed action.
@@ -277,7 +280,24 @@ impl Script {
             steps.push(Step { at, action });
         }
         steps.sort_by_key(|step| step.at);
-        Self { seed, steps }
+        Self::with_images(seed, steps)
+    }
+
+    /// Completes a script. An eighth of the seeds prepare images, and half of their specs get another image. Uses a separate RNG so that
+    /// the seed's other random streams are unaffected.
+    fn with_images(seed: u64, mut steps: Vec<Step>) -> Self {
+        let prepares_images = seed % 8 == 7;
+        let mut rng = Rng::new(seed ^ 0x1A6E);
+        for step in &mut steps {
+            if prepares_images && rng.one_in(2) {
+                use_other_image(&mut step.action);
+            }
+        }
+        Self {
+            seed,
+            steps,
+            prepares_images,
+        }
     }
 
     /// Returns whether its clients use the Kubernetes API.
@@ -314,7 +334,7 @@ impl Script {
         add_pod_rules(&mut steps, seed);
         add_disk_faults(&mut steps, seed);
         steps.sort_by_key(|step| step.at);
-        Self { seed, steps }
+        Self::with_images(seed, steps)
     }
 
     /// Returns the initial wall clock time. With a cron job it is randomized, so that the job can be due at any point
@@ -337,6 +357,20 @@ impl Script {
         } else {
             0
         }
+    }
+}
+
+/// Changes the image of an action that applies a workload. The template of a Job is immutable.
+fn use_other_image(action: &mut ScriptAction) {
+    if let ScriptAction::Apply { spec, .. } = action {
+        for container in spec.containers_mut() {
+            container.image = specs::OTHER_IMAGE.to_string();
+        }
+    } else if let ScriptAction::Kubernetes(Request::Apply(object)) = action
+        && object["kind"] != "Job"
+        && let Some(image) = object.pointer_mut("/spec/template/spec/containers/0/image")
+    {
+        *image = specs::OTHER_IMAGE.into();
     }
 }
 

@@ -17,10 +17,14 @@ use crate::rng::Rng;
 pub const NAMES: &[&str] = &["web", "api", "db", "batch"];
 /// The cron job of some runs.
 pub const NIGHTLY: &str = "nightly";
-/// The image of every container.
+/// The image of most containers.
 pub const IMAGE: &str = "docker.io/library/app:1";
 /// The digest of that image.
 pub const DIGEST: &str = "sha256:5c94ea7af11f0f4e1ff8a2d4e5a4b0f0a4e84f2c3f1b8ad8d2a5b5e1cbb3a111";
+/// The second image of the runs that prepare images.
+pub const OTHER_IMAGE: &str = "docker.io/library/app:2";
+/// The digest of that image.
+pub const OTHER_DIGEST: &str = "sha256:5c94ea7af11f0f4e1ff8a2d4e5a4b0f0a4e84f2c3f1b8ad8d2a5b5e1cbb3a222";
 /// The label of the taint that nodes may have.
 pub const TAINT: &str = "gantry.taint.repair";
 /// The device kind of which every node has two.
@@ -419,16 +423,6 @@ pub fn healed(spec: &ServiceSpec) -> ServiceSpec {
 /// Returns the operations that create a cluster which has the image of all generated specs.
 #[must_use]
 pub fn initial_objects(at: Timestamp) -> Vec<Op> {
-    // The image is held by a nonexistent node, so that no node removal deletes it.
-    let image = serde_json::json!({
-        "digest": DIGEST, "config_digest": DIGEST, "size": 1, "platform": "linux/amd64", "nodes": [NodeId(1)],
-    });
-    let image: ImageRecord = serde_json::from_value(image).expect("a valid record");
-    let tag = TagRecord {
-        reference: IMAGE.to_string(),
-        digest: DIGEST.to_string(),
-        updated_at: at,
-    };
     let cluster = ClusterRecord {
         name: "sim".to_string(),
         created_at: at,
@@ -443,6 +437,22 @@ pub fn initial_objects(at: Timestamp) -> Vec<Op> {
         recovery: None,
         tunnels: Default::default(),
     };
-    let objects = [Object::from(cluster), Object::from(image), Object::Tag(tag)];
-    objects.into_iter().map(|object| Op::Put(Box::new(object))).collect()
+    let mut ops = vec![Op::put(cluster)];
+    ops.extend(tagged_image(IMAGE, DIGEST, at));
+    ops
+}
+
+/// Returns the operations that add an image and its tag.
+pub(crate) fn tagged_image(reference: &str, digest: &str, at: Timestamp) -> [Op; 2] {
+    // The image is held by a nonexistent node, so that no node removal deletes it.
+    let image = serde_json::json!({
+        "digest": digest, "config_digest": digest, "size": 1, "platform": "linux/amd64", "nodes": [NodeId(1)],
+    });
+    let image: ImageRecord = serde_json::from_value(image).expect("a valid record");
+    let tag = TagRecord {
+        reference: reference.to_string(),
+        digest: digest.to_string(),
+        updated_at: at,
+    };
+    [Op::put(image), Op::put(Object::Tag(tag))]
 }

@@ -50,6 +50,17 @@ fn replicas_rebalance_to_new_nodes() {
 }
 
 #[test]
+fn rollouts_converge_while_nodes_prepare_images() {
+    let mut prepared = 0;
+    for seed in [15, 31, 39, 47] {
+        let result = run(&Script::from_seed(seed), None, false);
+        assert_eq!(result.violation, None, "replay with gantry-sim --seed {seed} --trace");
+        prepared += result.prepared_images;
+    }
+    assert!(prepared > 0);
+}
+
+#[test]
 fn regression_scripts_pass() {
     let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/seeds");
     let mut paths: Vec<_> = std::fs::read_dir(dir)

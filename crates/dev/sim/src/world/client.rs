@@ -7,7 +7,7 @@ use gantry_env::{Env, Seeded};
 use gantry_leader::admission::{self, DeleteScope, RolloutAction, ServiceEdit};
 use gantry_leader::{NodeInfo, register};
 use gantry_linearizable::Call;
-use gantry_model::object::{Availability, MapDiff, Node as NodeRecord, NodeFacts, Replica, Service};
+use gantry_model::object::{Availability, MapDiff, Node as NodeRecord, NodeFacts, NodeStatus, Replica, Service};
 use gantry_model::resource::{LabelSelector, Resource};
 use gantry_model::spec::{Application, ServiceSpec};
 use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, Name, Timestamp};
@@ -15,7 +15,7 @@ use gantry_state::{Key, Op, Outcome, Precondition, State, Transaction};
 
 use crate::bugs::InjectedBug;
 use crate::kubernetes::{Request, api};
-use crate::script::{Host, SERVERS, ScriptAction, node_labels};
+use crate::script::{Host, SERVERS, Script, ScriptAction, node_labels};
 use crate::specs;
 use crate::world::raft::Origin;
 use crate::world::{Event, TaskId, World};
@@ -35,6 +35,8 @@ pub enum TaskRequest {
     /// A session request: the node, its agent's incarnation, the server's leadership tenure, and the time of the
     /// request.
     Register(usize, u32, u64, u64),
+    /// Stores the changed facts of a node, from this incarnation of its agent.
+    UpdateFacts(usize, u32),
     /// Redeploys a service with a spec that can always converge.
     Repair(String),
     /// Does the same for a Kubernetes object.
@@ -105,6 +107,15 @@ impl World {
             leader.collected = machine.state.revision();
         } else {
             self.begin_task(TaskRequest::Collect, None, self.now, None);
+        }
+    }
+
+    /// Starts to store an agent's reports about images, if they differ from those of the server that has received its heartbeat.
+    pub(crate) fn report_images(&mut self, (node, incarnation): (usize, u32), server: usize) {
+        let machine = &self.nodes[node];
+        let stored = self.servers[server].state.node(machine.id);
+        if stored.is_some_and(|stored| stored.facts.prepared_images != machine.prepared_images()) {
+            self.begin_task(TaskRequest::UpdateFacts(node, incarnation), None, self.now, None);
         }
     }
 
@@ -252,7 +263,11 @@ impl World {
                 self.nodes[node].removed = true;
                 self.crash_node(node);
             }
-            TaskRequest::Client(_) | TaskRequest::Repair(_) | TaskRequest::RepairObject(_) | TaskRequest::Collect => {}
+            TaskRequest::Client(_)
+            | TaskRequest::UpdateFacts(..)
+            | TaskRequest::Repair(_)
+            | TaskRequest::RepairObject(_)
+            | TaskRequest::Collect => {}
         }
     }
 
@@ -260,7 +275,18 @@ impl World {
         let now = self.wall(server);
         let env = Seeded::new(self.rng.next_u64() | 1, now);
         match request {
-            TaskRequest::Register(node, ..) => register(view, now, &node_info(*node, &self.nodes[*node])),
+            TaskRequest::Register(node, ..) => register(view, now, &node_info(&self.nodes[*node], &self.script)),
+            TaskRequest::UpdateFacts(node, incarnation) => {
+                let machine = &self.nodes[*node];
+                // Only a new session makes a node ready.
+                let is_ready = view
+                    .node(machine.id)
+                    .is_some_and(|stored| stored.status == NodeStatus::Ready);
+                match is_ready && machine.incarnation == *incarnation {
+                    true => register(view, now, &node_info(machine, &self.script)),
+                    false => Ok(Transaction::new(now, Vec::new())),
+                }
+            }
             TaskRequest::Repair(name) => repair(view, &env, name),
             TaskRequest::RepairObject(request) => api::decide(request, view, &env),
             TaskRequest::Collect => Ok(api::collect(view, &env)),
@@ -310,7 +336,8 @@ pub(crate) fn register_of(state: &State, node: gantry_model::NodeId) -> Option<u
     state.node(node)?.labels.get("register")?.parse().ok()
 }
 
-fn node_info(number: usize, node: &crate::world::node::Node) -> NodeInfo {
+fn node_info(node: &crate::world::node::Node, script: &Script) -> NodeInfo {
+    let number = node.number;
     NodeInfo {
         id: node.id,
         name: format!("node{number}"),
@@ -323,6 +350,8 @@ fn node_info(number: usize, node: &crate::world::node::Node) -> NodeInfo {
             labels: node_labels(number),
             devices: Some((0..2).map(|number| format!("{}={number}", specs::GPU)).collect()),
             fences: true,
+            prepares_images: script.prepares_images,
+            prepared_images: node.prepared_images(),
             instance: node.boot.to_string(),
             agent_run: node.incarnation.to_string(),
             volumes: node.volumes.keys().map(|name| (name.clone(), Timestamp(0))).collect(),

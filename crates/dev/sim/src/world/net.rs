@@ -412,6 +412,8 @@ impl World {
         match message {
             AgentMessage::Heartbeat(sent, renew) => {
                 connection.last_heartbeat = sent;
+                let sender = connection.node;
+                self.report_images(sender, number);
                 if renew {
                     let last_heartbeat = self.lease_start(id);
                     self.send_down(id, ServerMessage::Renewed(last_heartbeat));

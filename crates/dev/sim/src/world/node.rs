@@ -2,6 +2,7 @@
 //! state machines.
 
 mod containers;
+mod images;
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -78,6 +79,8 @@ pub struct Node {
     drift: i64,
     /// Wall clock skew in milliseconds.
     pub skew: i64,
+    /// Number of images that its agents have prepared.
+    pub prepared_count: usize,
 }
 
 /// A container.
@@ -117,6 +120,7 @@ pub struct Progress {
 pub struct Agent {
     set: AssignmentSet,
     workers: BTreeMap<ReplicaId, Worker>,
+    fetches: Vec<images::Fetch>,
     connection: Option<ConnectionId>,
     /// Incremented for every session.
     epoch: u64,
@@ -172,6 +176,7 @@ impl Node {
         let mut rng = Rng::new(seed ^ 0xC10C ^ (number as u64) << 32);
         Self {
             leased_until: 0,
+            prepared_count: 0,
             drift: rng.between(0, 2 * DRIFT_MAX) as i64 - DRIFT_MAX as i64,
             skew: rng.pick(&SKEWS_MS).unwrap_or(0),
             id: NodeId(0x100 + number as u64),
@@ -240,6 +245,7 @@ impl World {
             has_lease,
             held_back,
             workers: BTreeMap::new(),
+            fetches: Vec::new(),
             connection: None,
             epoch: 0,
             dialling_until: 0,
@@ -296,6 +302,7 @@ impl World {
         self.schedule(TICK_MS, Event::AgentTick(node, incarnation));
         self.check_lease(node);
         self.fall_back_to_saved_state(node);
+        self.prepare_images(node);
         self.maintain_session(node, incarnation);
         self.flush(node);
         let now = self.now;

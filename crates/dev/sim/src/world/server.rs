@@ -228,7 +228,14 @@ impl World {
 
     fn bootstrap_cluster(&mut self, server: usize) {
         let at = self.wall(server);
-        let ops = specs::initial_objects(self.start_time);
+        let mut ops = specs::initial_objects(self.start_time);
+        if self.script.prepares_images {
+            ops.extend(specs::tagged_image(
+                specs::OTHER_IMAGE,
+                specs::OTHER_DIGEST,
+                self.start_time,
+            ));
+        }
         let write = Transaction::new(at, ops).requiring(gantry_state::Precondition::Absent(gantry_state::Key::Cluster));
         self.propose(server, Origin::Controller(0), write);
     }

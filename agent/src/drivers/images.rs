@@ -59,6 +59,8 @@ pub(crate) struct NodeImages {
     transfers: Transfers,
     fetches: Fetches,
     is_hashing_scheduled: Arc<AtomicBool>,
+    /// Held while layers are hashed, so that the starts during a long pass do not each take a thread.
+    hashing_lock: Arc<tokio::sync::Mutex<()>>,
     inventory: watch::Sender<Arc<Vec<api::ImageInfo>>>,
     /// Held from listing the store until the inventory is updated, so that an older listing cannot overwrite a newer
     /// one.
@@ -84,6 +86,7 @@ impl NodeImages {
             transfers: Transfers::new(Arc::clone(&store), peers.clone()),
             fetches: Fetches::default(),
             is_hashing_scheduled: Arc::default(),
+            hashing_lock: Arc::default(),
             store,
             peers,
             inventory: watch::Sender::default(),
@@ -391,9 +394,11 @@ impl NodeImages {
             return;
         }
         let is_scheduled = Arc::clone(&self.is_hashing_scheduled);
+        let hashing_lock = Arc::clone(&self.hashing_lock);
         let store = Arc::downgrade(&self.store);
         gantry_rpc::task::spawn(async move {
             tokio::time::sleep(LAYER_HASH_DELAY.to_std()).await;
+            let _guard = hashing_lock.lock().await;
             is_scheduled.store(false, Ordering::Relaxed);
             if let Some(store) = store.upgrade()
                 && let Err(error) = blocking(move || store.hash_new_layers()).await

@@ -9,6 +9,7 @@
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use gantry_env::read_checksummed;
@@ -17,6 +18,8 @@ use gantry_model::Digest;
 use gantry_sys::path::Resolve;
 use gantry_sys::tree::{Visit, file_type, walk};
 use nix::sys::stat::SFlag;
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::blobs::Blobs;
@@ -25,6 +28,8 @@ use crate::error::{ImageError, Result};
 use crate::lease::replace;
 
 const UNSYNCED: &str = ".unsynced";
+/// Files are hashed in aligned blocks of this size. Changing it changes every [`content_digest`].
+const HASHED_BLOCK_BYTES: u64 = 32 << 10;
 
 /// Entry and byte counts of a layer directory, used to check its integrity.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +59,7 @@ pub(crate) struct LayerRecord {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_assembled: bool,
     /// The result of [`content_digest`]. It is added later, so that no start waits for it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, rename = "content_digest", skip_serializing_if = "Option::is_none")]
     pub(crate) content: Option<Digest>,
 }
 
@@ -132,19 +137,44 @@ impl Blobs {
     }
 }
 
-/// Hashes the paths in a layer directory, and the content of its regular files.
+/// Hashes the paths in a layer directory, and the content of its regular files. The time follows the disk space of the layer, because
+/// neither holes nor further hard links are read.
 pub(crate) fn content_digest(directory: &Path) -> std::io::Result<Digest> {
     let mut hasher = Hasher::default();
+    let mut buffer = vec![0; HASHED_BLOCK_BYTES as usize];
+    let mut linked = std::collections::BTreeSet::new();
     walk(fs::File::open(directory)?, |entry| -> std::io::Result<()> {
         hasher.update(entry.path.as_os_str().as_bytes());
         hasher.update(&[0]);
-        if file_type(entry.status) == SFlag::S_IFREG {
-            let file = Resolve::NoSymlinks.open_regular(entry.parent, Path::new(entry.name))?;
-            std::io::copy(&mut fs::File::from(file), &mut hasher)?;
+        let status = entry.status;
+        if file_type(status) == SFlag::S_IFREG && (status.st_nlink == 1 || linked.insert(status.st_ino)) {
+            let file = fs::File::from(Resolve::NoSymlinks.open_regular(entry.parent, Path::new(entry.name))?);
+            hash_file(&file, status.st_size.unsigned_abs(), &mut buffer, &mut hasher)?;
         }
         Ok(())
     })?;
     Ok(hasher.digest())
+}
+
+/// Hashes the size of a file, and its blocks with their offsets. Blocks of zeros are left out, whether or not they are stored as holes.
+fn hash_file(file: &fs::File, size: u64, buffer: &mut [u8], hasher: &mut Hasher) -> std::io::Result<()> {
+    hasher.update(&size.to_le_bytes());
+    let mut end = 0;
+    while end < size {
+        let data = match seek(file, SeekFrom::Data(end)) {
+            Err(Errno::NXIO) => break,
+            result => result?.min(size),
+        };
+        let start = data - data % HASHED_BLOCK_BYTES;
+        end = size.min(start + HASHED_BLOCK_BYTES);
+        let block = &mut buffer[..(end - start) as usize];
+        file.read_exact_at(block, start)?;
+        if block.iter().any(|byte| *byte != 0) {
+            hasher.update(&start.to_le_bytes());
+            hasher.update(block);
+        }
+    }
+    Ok(())
 }
 
 /// Counts the entries and bytes of a layer directory, for comparison with its record.
@@ -160,4 +190,35 @@ pub(crate) fn measure(directory: &Path) -> std::io::Result<LayerStats> {
         Ok(())
     })?;
     Ok(extent)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the bytes that this thread has read (`proc_pid_io(5)`).
+    fn bytes_read() -> u64 {
+        let counters = fs::read_to_string("/proc/thread-self/io").unwrap();
+        counters.split_whitespace().nth(1).unwrap().parse().unwrap()
+    }
+
+    #[test]
+    fn hashing_reads_neither_holes_nor_further_links() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        let file = fs::File::create(&path).unwrap();
+        file.set_len(16 << 20).unwrap();
+        file.write_all_at(&vec![1; 1 << 20], 8 << 20).unwrap();
+        for number in 0..8 {
+            fs::hard_link(&path, dir.path().join(number.to_string())).unwrap();
+        }
+        let before = bytes_read();
+        let digest = content_digest(dir.path()).unwrap();
+        assert!(bytes_read() - before < 6 << 20);
+
+        file.write_all_at(&[0], 100).unwrap();
+        assert_eq!(content_digest(dir.path()).unwrap(), digest);
+        file.write_all_at(&[1], 100).unwrap();
+        assert_ne!(content_digest(dir.path()).unwrap(), digest);
+    }
 }

@@ -44,21 +44,32 @@ impl<'a> Contents<'a> {
     /// Returns a manifest of the repository by digest.
     pub(super) fn manifest(&self, digest: Digest) -> Option<&'a ImageRecord> {
         let record = self.state.image(&digest.to_string())?;
-        self.has(digest, INDEX_DEPTH_MAX).then_some(record)
+        self.has(digest).then_some(record)
     }
 
     /// Returns whether the manifest is tagged in the repository, was pushed to it by digest, or is listed by one of its
     /// indexes.
-    fn has(&self, digest: Digest, depth: usize) -> bool {
+    fn has(&self, digest: Digest) -> bool {
+        // A set for each level, because nested indexes can list a manifest in a huge number of ways.
+        let mut level = BTreeSet::from([digest]);
+        for _ in 0..=INDEX_DEPTH_MAX {
+            if level.iter().any(|member| self.has_directly(*member)) {
+                return true;
+            }
+            level = level
+                .into_iter()
+                .flat_map(|member| self.state.indexes_with(member))
+                .filter_map(|index| index.digest.parse::<Digest>().ok())
+                .collect();
+        }
+        false
+    }
+
+    /// Returns whether the manifest is tagged in the repository, or was pushed to it by digest.
+    fn has_directly(&self, digest: Digest) -> bool {
         let text = digest.to_string();
         let mut tags = self.state.tags_of(&self.repository.name);
-        tags.any(|tag| tag.digest == text)
-            || self.state.registry_manifest(&self.repository.name, digest).is_some()
-            || (depth > 0
-                && self.state.indexes_with(digest).any(|index| {
-                    let index = index.digest.parse::<Digest>();
-                    index.is_ok_and(|index| self.has(index, depth - 1))
-                }))
+        tags.any(|tag| tag.digest == text) || self.state.registry_manifest(&self.repository.name, digest).is_some()
     }
 
     /// Returns the size of a blob that was uploaded to the repository or is referenced by one of its manifests.
@@ -74,7 +85,7 @@ impl<'a> Contents<'a> {
         let mut images = self.state.images_with_blob(digest);
         let image = images.find(|image| {
             let own = image.digest.parse::<Digest>();
-            own.is_ok_and(|own| self.has(own, INDEX_DEPTH_MAX))
+            own.is_ok_and(|own| self.has(own))
         })?;
         let blob = image.manifest.blobs.iter().find(|blob| blob.digest == digest)?;
         Some(blob.size.0)
@@ -84,7 +95,7 @@ impl<'a> Contents<'a> {
     pub(super) fn references_blob(&self, blob: Digest) -> bool {
         self.state.images_with_blob(blob).any(|image| {
             let own = image.digest.parse::<Digest>();
-            own.is_ok_and(|own| self.has(own, INDEX_DEPTH_MAX))
+            own.is_ok_and(|own| self.has(own))
         })
     }
 
@@ -93,7 +104,7 @@ impl<'a> Contents<'a> {
         let all = self.state.referrers_of(subject);
         let own = all.filter_map(|image| {
             let digest: Digest = image.digest.parse().ok()?;
-            self.has(digest, INDEX_DEPTH_MAX).then(|| Referrer {
+            self.has(digest).then(|| Referrer {
                 digest,
                 size: image.manifest.size.0,
                 media_type: image.manifest.media_type.clone(),

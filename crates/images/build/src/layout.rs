@@ -24,6 +24,8 @@ const INDEX: &str = "index.json";
 /// Annotation that holds an image's tag or full name.
 const TAG: &str = "org.opencontainers.image.ref.name";
 const DEFAULT_TAG: &str = "latest";
+/// Maximum manifests that a namespace imports for one image, of which each rewrites the catalog: four for each of 16 platforms.
+const NAMESPACE_MANIFESTS_MAX: usize = 64;
 
 /// An OCI image layout on the client.
 pub(crate) struct Layout<'a> {
@@ -91,7 +93,9 @@ impl<'a> Layout<'a> {
     /// Imports an image into the store. For an index, imports the images that are present in the layout and match one
     /// of the platforms. Returns the manifests that the layout has supplied.
     pub(crate) fn import(&self, target: Digest, platforms: Option<&[Platform]>) -> Result<BTreeSet<Digest>> {
-        self.import_recursive(target, platforms, INDEX_DEPTH_MAX)
+        let mut supplied = BTreeSet::new();
+        self.import_recursive(target, platforms, INDEX_DEPTH_MAX, &mut supplied)?;
+        Ok(supplied)
     }
 
     fn import_recursive(
@@ -99,15 +103,23 @@ impl<'a> Layout<'a> {
         target: Digest,
         platforms: Option<&[Platform]>,
         depth: usize,
-    ) -> Result<BTreeSet<Digest>> {
-        let mut supplied = BTreeSet::from([target]);
+        supplied: &mut BTreeSet<Digest>,
+    ) -> Result<()> {
+        self.tree.allowance().cancel().check()?;
+        supplied.insert(target);
+        if self.requires_all_blobs && supplied.len() > NAMESPACE_MANIFESTS_MAX {
+            return Err(BuildError::rejected(
+                format!("the image in the layout has more than {NAMESPACE_MANIFESTS_MAX} manifests"),
+                "copy only the platforms that the build needs into the layout",
+            ));
+        }
         self.lease.retain(GcNode::Manifest(target))?;
         let bytes = self.document(&blob_path(target))?;
         let info = ManifestInfo::parse(&bytes)?;
         for listed in &info.manifests {
             let is_present = self.tree.node(&blob_path(listed.digest))?.is_some();
             if depth > 0 && is_present && !supplied.contains(&listed.digest) && matches_platform(listed, platforms) {
-                supplied.extend(self.import_recursive(listed.digest, platforms, depth - 1)?);
+                self.import_recursive(listed.digest, platforms, depth - 1, supplied)?;
             }
         }
         for blob in info.blobs() {
@@ -120,7 +132,7 @@ impl<'a> Layout<'a> {
             }
         }
         self.store.put_manifest(self.lease, &bytes, Some(target))?;
-        Ok(supplied)
+        Ok(())
     }
 
     /// Checks that the layout has the content of a blob.

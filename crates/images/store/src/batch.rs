@@ -53,6 +53,8 @@ impl NewImage {
 struct Entries {
     images: BTreeMap<Digest, Entry>,
     indexes: BTreeMap<Digest, IndexEntry>,
+    /// The members of indexes that have been read. Nested indexes can list one in a huge number of ways.
+    visited: BTreeSet<Digest>,
 }
 
 /// Blobs being added to the store.
@@ -164,7 +166,10 @@ impl<'a> Batch<'a> {
         let mut missing = None;
         for descriptor in &index.manifests {
             let is_trusted = image.trusts_members || self.store.state().catalog.contains(descriptor.digest);
-            if !is_trusted || self.store.blobs.size(descriptor.digest).is_none() {
+            if !is_trusted
+                || self.store.blobs.size(descriptor.digest).is_none()
+                || !entries.visited.insert(descriptor.digest)
+            {
                 continue;
             }
             match self.register(descriptor.digest, &child, depth - 1, entries) {

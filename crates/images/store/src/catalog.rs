@@ -190,19 +190,20 @@ impl Catalog {
     /// Returns the locally present images of a target, in order of preference.
     pub(crate) fn images_below(&self, target: Digest) -> Vec<Digest> {
         let mut images = Vec::new();
-        self.add_images_below(target, INDEX_DEPTH_MAX, &mut images);
-        images
-    }
-
-    fn add_images_below(&self, target: Digest, depth: usize, images: &mut Vec<Digest>) {
-        if self.images.contains_key(&target) && !images.contains(&target) {
-            images.push(target);
-        }
-        if let Some(index) = self.indexes.get(&target).filter(|_| depth > 0) {
-            for child in &index.manifests {
-                self.add_images_below(*child, depth - 1, images);
+        let mut visited = BTreeSet::new();
+        let mut pending = vec![(target, INDEX_DEPTH_MAX)];
+        while let Some((digest, depth)) = pending.pop() {
+            if self.images.contains_key(&digest) && visited.insert(digest) {
+                images.push(digest);
+            }
+            if let Some(index) = self.indexes.get(&digest)
+                && depth > 0
+                && visited.insert(digest)
+            {
+                pending.extend(index.manifests.iter().rev().map(|child| (*child, depth - 1)));
             }
         }
+        images
     }
 
     /// Returns the tags that resolve to an image, including through an index.

@@ -6,6 +6,7 @@ use gantry_image_spec::{
     CONFIG_DOCKER, CONFIG_OCI, ConfigDocument, Descriptor, INDEX_OCI, MANIFEST_OCI, host_architecture, or_default,
 };
 use gantry_model::Digest;
+use gantry_model::limits::MANIFEST_REFERENCES_MAX;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{ImageError, Result};
@@ -155,6 +156,13 @@ impl Document {
         let value: serde_json::Value = json(&document, bytes)?;
         if value.get("manifests").is_some() {
             let index: Index = json(&document, bytes)?;
+            if index.manifests.len() > MANIFEST_REFERENCES_MAX {
+                return Err(ImageError::too_large(
+                    document,
+                    MANIFEST_REFERENCES_MAX as u64,
+                    "entries",
+                ));
+            }
             return Ok(Self::Index(Box::new(index)));
         }
         if value.get("fsLayers").is_some() {

@@ -5,6 +5,7 @@ mod attacks;
 mod building;
 mod collecting;
 mod containerd;
+mod costs;
 mod crash;
 mod deltas;
 mod fixtures;

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_image_spec::digest_of;
+use gantry_model::limits::{IDENTIFIER_BYTES_MAX, truncate};
 use gantry_model::{ByteSize, Digest, ImageReference};
 
 use crate::blobs::StagedBlob;
@@ -232,7 +233,7 @@ impl<'a> Batch<'a> {
         };
         match runnable.and_then(|()| self.image_entry(digest, manifest, base.clone())) {
             Err(_) if allow_artifact => Ok(Entry {
-                artifact: Some(manifest.artifact_type().to_string()),
+                artifact: Some(truncate(manifest.artifact_type(), IDENTIFIER_BYTES_MAX).to_string()),
                 ..base
             }),
             result => result,
@@ -251,7 +252,7 @@ impl<'a> Batch<'a> {
         }
         Ok(Entry {
             chain: chain_ids(&parsed.diff_ids),
-            platform: parsed.platform(),
+            platform: truncate(&parsed.platform(), IDENTIFIER_BYTES_MAX).to_string(),
             created_at: parsed.created_at,
             ..base
         })

@@ -14,7 +14,7 @@ use gantry_image_spec::Platform;
 use gantry_model::{ByteSize, Digest, ImageReference, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::document::{json, to_json};
+use crate::document::{to_json, trusted_json};
 use crate::error::{ImageError, Result};
 use crate::lease::GcNode;
 use crate::limits::INDEX_DEPTH_MAX;
@@ -105,7 +105,7 @@ impl Catalog {
             result => result.map_err(ImageError::io("read", &path))?,
         };
         let document = path.display().to_string();
-        let FormatOnly { format } = json(&document, &bytes)?;
+        let FormatOnly { format } = trusted_json(&document, &bytes)?;
         if format != FORMAT {
             return Err(ImageError::UnsupportedFormat {
                 path,
@@ -113,7 +113,7 @@ impl Catalog {
                 supported: FORMAT,
             });
         }
-        json(&document, &bytes).map(Some)
+        trusted_json(&document, &bytes).map(Some)
     }
 
     /// Replaces the catalog on disk.

@@ -10,6 +10,7 @@ use serde_json::{Map, json};
 
 use crate::document::{invalid, json as parse_json, to_json};
 use crate::error::Result;
+use crate::limits::IMAGE_VOLUMES_MAX;
 
 /// The configuration of an image (OCI image specification, with Docker's health check, shell and build triggers).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,6 +91,12 @@ impl ImageConfig {
             ));
         }
         let RawConfig { config, rootfs, .. } = raw;
+        if config.volumes.len() > IMAGE_VOLUMES_MAX {
+            return Err(invalid(
+                document,
+                format!("declares more than {IMAGE_VOLUMES_MAX} volumes"),
+            ));
+        }
         let with_protocol = |port: String| {
             if port.contains('/') {
                 port

@@ -10,7 +10,7 @@ use gantry_model::limits::MANIFEST_REFERENCES_MAX;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{ImageError, Result};
-use crate::limits::{DOCUMENT_BYTES_MAX, IMAGE_LAYERS_MAX};
+use crate::limits::{DOCUMENT_BYTES_MAX, DOCUMENT_STRUCTURE_BYTES_MAX, IMAGE_LAYERS_MAX};
 
 /// The manifest of a single-platform image.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -247,8 +247,37 @@ pub fn parse_config(name: &str, bytes: &[u8]) -> Result<ConfigDocument> {
     json(&format!("config {name}"), bytes)
 }
 
-/// Parses a JSON document, naming it in errors.
+/// Parses an untrusted JSON document, naming it in errors.
 pub(crate) fn json<T: serde::de::DeserializeOwned>(document: &str, bytes: &[u8]) -> Result<T> {
+    if structure_bytes(bytes) > DOCUMENT_STRUCTURE_BYTES_MAX {
+        return Err(invalid(document, "has too many JSON values"));
+    }
+    trusted_json(document, bytes)
+}
+
+/// Estimates the memory of a document's values once they are parsed, apart from their text.
+fn structure_bytes(document: &[u8]) -> u64 {
+    // The first allocation of a map or vector has room for several values.
+    const COLLECTION_BYTES: u64 = 400;
+    const VALUE_BYTES: u64 = 100;
+    let mut total = 0;
+    let mut is_in_string = false;
+    let mut is_escaped = false;
+    for byte in document {
+        match *byte {
+            _ if is_escaped => is_escaped = false,
+            b'\\' => is_escaped = true,
+            b'"' => is_in_string = !is_in_string,
+            b'{' | b'[' if !is_in_string => total += COLLECTION_BYTES,
+            b',' if !is_in_string => total += VALUE_BYTES,
+            _ => {}
+        }
+    }
+    total
+}
+
+/// Parses a JSON document of any size that the store has written, naming it in errors.
+pub(crate) fn trusted_json<T: serde::de::DeserializeOwned>(document: &str, bytes: &[u8]) -> Result<T> {
     serde_json::from_slice(bytes).map_err(|error| invalid(document, error.to_string()))
 }
 

@@ -19,7 +19,7 @@ use gantry_model::{Digest, DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::blobs::create_dir;
-use crate::document::{invalid, json, to_json};
+use crate::document::{invalid, to_json, trusted_json};
 use crate::error::{ImageError, Result};
 use crate::meter::LayerMeter;
 
@@ -154,7 +154,10 @@ impl Leases {
         }
         for (name, path) in documents(&dir.join(ROOTS))? {
             match read_checksummed(&path) {
-                Ok(bytes) => drop(held.roots.insert(name, json(&path.display().to_string(), &bytes)?)),
+                Ok(bytes) => drop(
+                    held.roots
+                        .insert(name, trusted_json(&path.display().to_string(), &bytes)?),
+                ),
                 // Its owner sets it again.
                 Err(error) => tracing::warn!(%error, path = %path.display(), "ignoring a root set"),
             }

@@ -2,10 +2,11 @@
 
 use std::fs;
 
+use gantry_image_store::limits::IMAGE_VOLUMES_MAX;
 use gantry_image_store::{ImageError, ManifestInfo};
-use gantry_model::limits::MANIFEST_REFERENCES_MAX;
+use gantry_model::limits::{IDENTIFIER_BYTES_MAX, MANIFEST_REFERENCES_MAX};
 use gantry_model::{Digest, DurationMs};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::fixtures::{TarBuilder, TestStore};
 
@@ -45,4 +46,37 @@ fn a_member_of_nested_indexes_is_read_once() {
 
     let parsed = ManifestInfo::parse(&index_of(image, MANIFEST_REFERENCES_MAX + 1));
     assert!(matches!(parsed, Err(ImageError::TooLarge { .. })));
+}
+
+/// Returns an archive that lists an image without layers `count` times.
+fn archive_of(mut config: Value, count: usize) -> Vec<u8> {
+    config["rootfs"] = json!({"type": "layers", "diff_ids": []});
+    let images = Value::from(vec![json!({"Config": "config.json"}); count]);
+    TarBuilder::default()
+        .file("config.json", &config.to_string())
+        .file("manifest.json", &images.to_string())
+        .end()
+}
+
+fn assert_refused(archive: &[u8], reason: &str) {
+    let error = TestStore::new().store.load_untagged(archive).expect_err(reason);
+    assert!(error.to_string().contains(reason), "{error}");
+}
+
+#[test]
+fn the_catalog_keeps_no_long_text_of_a_config() {
+    // Punctuation in a string does not count as values either.
+    let archive = archive_of(json!({"variant": "\"{{".repeat(50_000)}), 1);
+    let loaded = TestStore::new().store.load_untagged(archive.as_slice()).unwrap();
+    assert_eq!(loaded[0].platform.len(), IDENTIFIER_BYTES_MAX);
+}
+
+#[test]
+fn the_values_and_volumes_of_a_config_are_limited() {
+    let values = vec![json!({}); 50_000];
+    assert_refused(&archive_of(json!({"history": values}), 1), "too many JSON values");
+    let volumes: Value = (0..=IMAGE_VOLUMES_MAX)
+        .map(|number| (format!("/{number}"), json!({})))
+        .collect();
+    assert_refused(&archive_of(json!({"config": {"Volumes": volumes}}), 1), "volumes");
 }

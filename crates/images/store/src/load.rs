@@ -17,7 +17,7 @@ use crate::blobs::{StagedBlob, check_digest};
 use crate::config::ImageConfig;
 use crate::document::{Document, Index, Manifest, invalid, json, to_json};
 use crate::error::{ImageError, Result};
-use crate::limits::{DOCUMENT_BYTES_MAX, INDEX_DEPTH_MAX, Limits};
+use crate::limits::{DOCUMENT_BYTES_MAX, IMAGE_LAYERS_MAX, INDEX_DEPTH_MAX, Limits};
 use crate::store::{ImageInfo, Store};
 use gantry_archive::compression::{Compression, decompress, to_storable};
 
@@ -28,6 +28,8 @@ pub(crate) const ANNOTATION_NAME: &str = "io.containerd.image.name";
 pub(crate) const ANNOTATION_REF: &str = "org.opencontainers.image.ref.name";
 /// Maximum length of a chain of links in an archive. Legitimate archives need one step.
 const LINK_STEPS_MAX: usize = 8;
+/// Estimated memory per file of an archive, apart from its paths.
+const LISTED_FILE_BYTES: usize = 512;
 
 /// One image of Docker's `manifest.json`.
 #[derive(Debug, Deserialize)]
@@ -45,6 +47,26 @@ struct DockerImage {
 enum Sender {
     Trusted,
     Untrusted,
+}
+
+impl Sender {
+    /// Returns the estimated memory that the list of an archive's files may take.
+    const fn listing_bytes_max(self) -> usize {
+        match self {
+            // About 100,000 files.
+            Self::Trusted => 64 << 20,
+            // One image with 500 layers, each of which has four entries in an archive of Docker before 25.
+            Self::Untrusted => 2 << 20,
+        }
+    }
+
+    /// Checks the number of images that an archive lists. Each costs the parsing of its config, and an entry in the catalog.
+    fn check_image_count(self, count: usize) -> Result<()> {
+        match self == Self::Untrusted && count > 1 {
+            true => Err(invalid(WHAT, "an untagged import takes only one image")),
+            false => Ok(()),
+        }
+    }
 }
 
 /// The files of an archive.
@@ -76,7 +98,7 @@ impl Store {
     /// archive are ignored.
     ///
     /// # Errors
-    /// See [`Self::load`]. Also fails if the archive omits a blob, or has a multi-platform image.
+    /// See [`Self::load`]. Also fails if the archive omits a blob, or has several images or platforms.
     pub fn load_untagged(&self, source: impl Read) -> Result<Vec<ImageInfo>> {
         let (batch, mut images) = self.read_archive(source, Sender::Untrusted)?;
         for image in &mut images {
@@ -86,15 +108,17 @@ impl Store {
     }
 
     fn read_archive(&self, source: impl Read, sender: Sender) -> Result<(Batch<'_>, Vec<NewImage>)> {
-        let files = self.stage_archive(source)?;
+        let files = self.stage_archive(source, sender)?;
         let mut batch = Batch::new(self);
         let docker = match files.get("manifest.json") {
             Some(file) => json::<Vec<DockerImage>>("manifest.json", &file.read_document("manifest.json")?)?,
             None => Vec::new(),
         };
+        sender.check_image_count(docker.len())?;
         let images = match files.get("index.json") {
             Some(file) => {
                 let index: Index = json("index.json", &file.read_document("index.json")?)?;
+                sender.check_image_count(index.manifests.len())?;
                 Loader {
                     files: &files,
                     batch: &mut batch,
@@ -122,10 +146,16 @@ impl Store {
         Ok((batch, images))
     }
 
-    fn stage_archive(&self, source: impl Read) -> Result<ArchiveFiles> {
+    fn stage_archive(&self, source: impl Read, sender: Sender) -> Result<ArchiveFiles> {
         let mut tar = open_archive(source)?;
         let mut files = ArchiveFiles::default();
+        let mut listing_bytes = 0;
         while let Some(member) = tar.next_member().map_err(archive_error)? {
+            // A path is kept twice: by digest for a file, and as the start of the target for a link.
+            listing_bytes += LISTED_FILE_BYTES + 2 * member.path.len() + member.link.len();
+            if listing_bytes > sender.listing_bytes_max() {
+                return Err(invalid(WHAT, "has too many files for an archive of images"));
+            }
             let path = archive_path(&member.path, b"").map_err(|reason| unsafe_path(&member.name(), reason))?;
             match member.kind {
                 Kind::File if member.sparse.is_none() => {
@@ -374,6 +404,13 @@ impl Loader<'_, '_, '_> {
                 .get(&path)
                 .ok_or_else(|| missing_file(&path, "manifest.json references it"))
         };
+        if image.layers.len() > IMAGE_LAYERS_MAX {
+            return Err(ImageError::too_large(
+                "manifest.json",
+                IMAGE_LAYERS_MAX as u64,
+                "layers",
+            ));
+        }
         let config = file(&image.config)?;
         let layers: Vec<_> = image.layers.iter().map(|path| file(path)).collect::<Result<_>>()?;
         // The diff ID is the only check for a layer whose file is not named by its digest. A compressed layer is

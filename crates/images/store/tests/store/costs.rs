@@ -80,3 +80,14 @@ fn the_values_and_volumes_of_a_config_are_limited() {
         .collect();
     assert_refused(&archive_of(json!({"config": {"Volumes": volumes}}), 1), "volumes");
 }
+
+#[test]
+fn an_untagged_archive_has_one_image_and_few_files() {
+    assert_refused(&archive_of(json!({}), 2), "only one image");
+    let mut tar = TarBuilder::default();
+    for number in 0..300 {
+        let path = format!("{number:04000}");
+        tar = tar.pax(&[("path", path.as_bytes())]).symlink("link", "target");
+    }
+    assert_refused(&tar.end(), "too many files");
+}

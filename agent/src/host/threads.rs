@@ -2,14 +2,36 @@
 
 use std::any::Any;
 use std::io;
+use std::sync::LazyLock;
 
+use gantry_rpc::turns::Turns;
 use tokio::sync::oneshot;
+
+/// Threads of the blocking pool that one namespace may occupy with one kind of work.
+const THREADS_PER_NAMESPACE_MAX: usize = 4;
 
 /// Runs an operation on the blocking thread pool.
 pub(crate) async fn blocking<T: Send + 'static>(operation: impl FnOnce() -> T + Send + 'static) -> T {
     // The operations have a hundred types of result, and Tokio would compile its task for each of them.
     let result = run_blocking(Box::new(|| Box::new(operation()))).await;
     *result.downcast().expect("the operation returns this type")
+}
+
+/// Like [`blocking`], for work whose cost the users of a namespace control. The turn lasts until the operation ends, because cancelling
+/// the caller does not stop it.
+pub(crate) async fn blocking_in_turn<T: Send + 'static>(
+    kind: &str,
+    namespace: &str,
+    operation: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    static TURNS: LazyLock<Turns> = LazyLock::new(|| Turns::per_user(THREADS_PER_NAMESPACE_MAX));
+    let key = format!("{kind}/{namespace}");
+    let turn = TURNS.acquire(&key).await;
+    blocking(move || {
+        let _turn = turn;
+        operation()
+    })
+    .await
 }
 
 async fn run_blocking(operation: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> Box<dyn Any + Send> {
@@ -52,5 +74,19 @@ mod tests {
         let (status, sent) = runtime.block_on(futures::future::join(command, kill));
         assert_eq!(sent, Ok(()));
         assert_eq!(status.expect("the thread starts"), Ok(9));
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_operation_keeps_its_turn() {
+        let mut releases = Vec::new();
+        for _ in 0..=THREADS_PER_NAMESPACE_MAX {
+            let (release, released) = std::sync::mpsc::channel::<()>();
+            let call = blocking_in_turn("test", "shop", move || released.recv());
+            assert!(futures::FutureExt::now_or_never(call).is_none());
+            releases.push(release);
+        }
+        // An operation that got no turn was dropped with its receiver.
+        releases.retain(|release| release.send(()).is_ok());
+        assert_eq!(releases.len(), THREADS_PER_NAMESPACE_MAX);
     }
 }

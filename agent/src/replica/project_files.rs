@@ -23,7 +23,7 @@ use nix::sys::time::TimeSpec;
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
 
 use crate::drivers::{ReadyImage, volumes};
-use crate::host::blocking;
+use crate::host::{blocking, blocking_in_turn};
 use crate::node::context::Shared;
 
 /// Installs the project files of the container `id`, and adds a bind mount for each copy.
@@ -176,7 +176,11 @@ async fn install(
     };
     let source = layer.clone();
     let destination = destination.to_path_buf();
-    let copied = blocking(move || copy_atomically(&source, &destination, id)).await;
+    let owner = namespace.to_string();
+    let copied = blocking_in_turn("project files", &owner, move || {
+        copy_atomically(&source, &destination, id)
+    })
+    .await;
     copied.map_err(|error| Failure {
         reason: format!("failed to copy {} on this node: {error}", mount.source),
         retryable: true,

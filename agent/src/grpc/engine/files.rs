@@ -16,7 +16,7 @@ use super::super::chunks::{receive_bytes, send_bytes};
 use super::super::permits::Permit;
 use super::super::{NodeService, ResponseStream, Target, first_message, namespace_of, no_start};
 use crate::drivers::handle_error::to_api_error;
-use crate::host::{ChunkReader, blocking};
+use crate::host::{ChunkReader, blocking, blocking_in_turn};
 
 /// Concurrent copies of one namespace. Each occupies a thread of the agent's blocking pool for as long as its client stalls.
 const COPIES_MAX: usize = 16;
@@ -85,7 +85,8 @@ pub(super) async fn stat(service: &NodeService, request: CopyFromRequest) -> Res
     let _permit = admit(service, &request.container)?;
     let target = service.target(&request.container).await?;
     let handle = handle(service, &target).await?;
-    let found = blocking(move || find(&handle, &request)).await;
+    let namespace = namespace_of(&request.container).unwrap_or_default().to_string();
+    let found = blocking_in_turn("stat", &namespace, move || find(&handle, &request)).await;
     let (_, stat) = found.map_err(|error| copy_error(&target.name, &error))?;
     Ok(api::PathStat {
         size_bytes: stat.size,
@@ -104,8 +105,9 @@ pub(super) async fn copy_from(
     let handle = handle(service, &target).await?;
     let name = target.name;
     let container = Arc::clone(&handle);
+    let namespace = namespace_of(&request.container).unwrap_or_default().to_string();
     // Report a missing path before the stream starts.
-    let found = blocking(move || find(&container, &request)).await;
+    let found = blocking_in_turn("stat", &namespace, move || find(&container, &request)).await;
     let (path, _) = found.map_err(|error| copy_error(&name, &error))?;
     service.emit(target.id, "archive-path", &[]);
     Ok(send_bytes(move |sink| {
@@ -162,7 +164,8 @@ pub(super) async fn diff(service: &NodeService, container: &str) -> Result<DiffC
     let target = service.target(container).await?;
     let handle = handle(service, &target).await?;
     let id = target.id;
-    let changes = blocking(move || handle.changes())
+    let namespace = namespace_of(container).unwrap_or_default();
+    let changes = blocking_in_turn("diff", namespace, move || handle.changes())
         .await
         .map_err(|error| to_api_error(id, &error))?;
     let change = |change: gantry_runtime::FileChange| FileChange {

@@ -15,11 +15,13 @@ use tonic::Status;
 
 use super::{NodeService, ResponseStream, STREAM_BUFFER};
 use crate::data_dir::retained_logs::RetainedLogs;
-use crate::host::blocking;
 use crate::host::clock::Clock;
+use crate::host::{blocking, blocking_in_turn};
 
 /// Number of records read per batch.
 const BATCH: usize = 256;
+/// Text after which a batch ends early. It stays in memory while a client does not read.
+const BATCH_BYTES: usize = 64 << 10;
 /// Poll interval of a followed log: responsive enough for a user, and cheap enough for hundreds of followers.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
 /// The first interval, which doubles up to [`FOLLOW_INTERVAL`]. Scripts follow containers that exit within milliseconds.
@@ -87,7 +89,7 @@ async fn open_reader(path: PathBuf, request: &LogsRequest) -> Result<Reader, Api
         tail: usize::try_from(request.tail).ok(),
         since: (request.since_ms > 0).then_some(Timestamp(request.since_ms)),
     };
-    let opened = blocking(move || Reader::open(&path, range)).await;
+    let opened = blocking_in_turn("logs", &request.namespace, move || Reader::open(&path, range)).await;
     let mut reader = opened.map_err(|error| unreadable(&error))?;
     if range.tail.is_some() && !request.follow {
         reader.close();
@@ -103,6 +105,7 @@ fn unreadable(error: &std::io::Error) -> ApiError {
 struct Follower {
     /// Returns whether the container may still produce output.
     is_active: Box<dyn Fn() -> bool + Send + Sync>,
+    namespace: String,
     replica: String,
     node: String,
     until_ns: Option<u64>,
@@ -122,6 +125,7 @@ impl Follower {
     ) -> Self {
         Self {
             is_active: Box::new(|| false),
+            namespace: request.namespace.clone(),
             replica,
             node: service.node.clone(),
             until_ns: (request.until_ms > 0).then(|| request.until_ms.saturating_mul(1_000_000)),
@@ -138,7 +142,7 @@ impl Follower {
             // Check before reading, so that everything written before the exit is still read.
             let is_active = self.follow && (self.is_active)() && !self.has_passed_until();
             let batch;
-            (reader, batch) = match blocking(move || read(reader)).await {
+            (reader, batch) = match blocking_in_turn("logs", &self.namespace, move || read(reader)).await {
                 Ok(read) => read,
                 Err(error) => {
                     // The client may have disconnected.
@@ -202,11 +206,13 @@ impl Follower {
 
 fn read(mut reader: Reader) -> Result<(Reader, Vec<Record>), ApiError> {
     let mut batch = Vec::new();
-    while batch.len() < BATCH {
-        match reader.next_record().map_err(|error| unreadable(&error))? {
-            Some(record) => batch.push(record),
-            None => break,
-        }
+    let mut bytes = 0;
+    while batch.len() < BATCH && bytes < BATCH_BYTES {
+        let Some(record) = reader.next_record().map_err(|error| unreadable(&error))? else {
+            break;
+        };
+        bytes += record.text.len();
+        batch.push(record);
     }
     Ok((reader, batch))
 }
@@ -223,5 +229,15 @@ mod tests {
     fn parses_record_timestamps() {
         assert_eq!(super::nanoseconds("1970-01-01T00:00:01.000000005Z"), 1_000_000_005);
         assert_eq!(super::nanoseconds("nonsense"), 0);
+    }
+
+    #[test]
+    fn long_lines_end_a_batch_early() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        let line = format!("time stdout F {}\n", "a".repeat(super::BATCH_BYTES / 4));
+        std::fs::write(&path, line.repeat(5)).unwrap();
+        let reader = super::Reader::open(&path, super::Range::default()).unwrap();
+        assert_eq!(super::read(reader).unwrap().1.len(), 4);
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use gantry_model::Timestamp;
@@ -77,6 +77,8 @@ pub struct Reader {
     rest: Vec<u8>,
     since: Option<String>,
     ready: VecDeque<Record>,
+    /// The lines of the requested tail that have not been read.
+    tail_lines: usize,
     is_closed: bool,
 }
 
@@ -97,6 +99,7 @@ impl Reader {
             rest: Vec::new(),
             since,
             ready: VecDeque::new(),
+            tail_lines: 0,
             is_closed: false,
         };
         match range.tail {
@@ -120,7 +123,7 @@ impl Reader {
             if let Some(record) = self.ready.pop_front() {
                 return Ok(Some(record));
             }
-            if self.is_closed {
+            if self.is_closed && self.tail_lines == 0 {
                 return Ok(None);
             }
             let Some(file) = &mut self.current else {
@@ -135,6 +138,7 @@ impl Reader {
                 return Ok(None);
             }
             if !is_incomplete {
+                self.tail_lines = self.tail_lines.saturating_sub(1);
                 let line = std::mem::take(&mut self.rest);
                 self.ready
                     .extend(self.parse_matching(line.strip_suffix(b"\n").unwrap_or(&line)));
@@ -214,31 +218,17 @@ impl Reader {
         Ok(files)
     }
 
-    /// Reads backwards until there are enough records, then seeks to the end of the newest file.
+    /// Seeks to the first of the last `count` lines. They are read on demand, because they may be the whole log.
     fn start_with_tail(&mut self, count: usize) -> io::Result<()> {
-        let mut files = self.all_files()?.into_iter();
-        let mut found: VecDeque<Record> = VecDeque::new();
-        let mut newest = None;
-        for mut file in files.by_ref() {
-            let (text, end) = last_lines(&mut file, count - found.len())?;
-            let lines: Vec<&[u8]> = text.split(|byte| *byte == b'\n').collect();
-            for line in lines.iter().rev() {
-                if found.len() < count {
-                    self.parse_matching(line)
-                        .into_iter()
-                        .for_each(|record| found.push_front(record));
-                }
-            }
-            newest.get_or_insert((file, end));
-            if found.len() >= count {
+        for mut file in self.all_files()? {
+            let (start, lines) = last_lines(&file, count - self.tail_lines)?;
+            file.seek(SeekFrom::Start(start))?;
+            self.current = Some(BufReader::new(file));
+            self.tail_lines += lines;
+            if self.tail_lines == count {
                 break;
             }
         }
-        if let Some((mut file, end)) = newest {
-            file.seek(SeekFrom::Start(end))?;
-            self.current = Some(BufReader::new(file));
-        }
-        self.ready = found;
         Ok(())
     }
 
@@ -249,29 +239,24 @@ impl Reader {
     }
 }
 
-/// Returns the last `count` complete lines of a file and the offset where they end.
-fn last_lines(file: &mut File, count: usize) -> io::Result<(Vec<u8>, u64)> {
+/// Returns the offset at which the last `count` complete lines of a file start, and how many of them it has.
+fn last_lines(file: &File, count: usize) -> io::Result<(u64, usize)> {
     let mut start = file.metadata()?.len();
-    let mut text: Vec<u8> = Vec::new();
-    loop {
-        let lines = text.iter().filter(|byte| **byte == b'\n').count();
-        if start == 0 || lines > count {
-            break;
-        }
+    let mut buffer = vec![0_u8; BLOCK_LENGTH as usize];
+    let mut lines = 0;
+    while start > 0 {
         let length = start.min(BLOCK_LENGTH);
         start -= length;
-        let mut block = vec![0; usize::try_from(length).unwrap_or(0)];
-        file.seek(SeekFrom::Start(start))?;
-        file.read_exact(&mut block)?;
-        block.append(&mut text);
-        text = block;
+        let block = &mut buffer[..length as usize];
+        file.read_exact_at(block, start)?;
+        for (index, _) in block.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n') {
+            if lines == count {
+                return Ok((start + index as u64 + 1, lines));
+            }
+            lines += 1;
+        }
     }
-    // Leave an incompletely written record for later.
-    let whole = text.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
-    text.truncate(whole);
-    let end = start + whole as u64;
-    text.pop();
-    Ok((text, end))
+    Ok((0, lines))
 }
 
 #[cfg(test)]

@@ -108,3 +108,21 @@ fn tail_and_since_select_records() {
     append(&path, &line(5004));
     assert_eq!(rest(&mut reader), numbers(5002..5004));
 }
+
+#[test]
+fn a_tail_is_not_held_in_memory() {
+    let dir = tempfile::tempdir().expect("temporary directory");
+    let path = dir.path().join("log");
+    append(&path, &(line(0) + &line(1)));
+    rotate(&path);
+    append(&path, &(line(2) + &line(3)[..20]));
+    let range = Range {
+        tail: Some(usize::MAX),
+        since: None,
+    };
+    let mut reader = Reader::open(&path, range).expect("opens");
+    assert!(reader.ready.is_empty());
+    reader.close();
+    append(&path, &line(3)[20..]);
+    assert_eq!(rest(&mut reader), numbers(0..3));
+}

@@ -420,7 +420,9 @@ async fn update_resolv_conf(context: &EngineContext, record: &Record, before: &A
 fn replace(dir: &Path, before: &str, after: &str) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
-        if fs::read(&path)? == before.as_bytes() {
+        // The container can make the file as long as it likes.
+        let start = io::Read::take(fs::File::open(&path)?, before.len() as u64 + 1);
+        if io::read_to_string(start).is_ok_and(|text| text == before) {
             fs::write(&path, after)?;
         }
     }

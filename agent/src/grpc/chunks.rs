@@ -28,10 +28,14 @@ pub(super) async fn receive_bytes<M: Send + 'static, T: Send + 'static>(
         loop {
             match input.message().await {
                 Ok(Some(message)) => {
-                    let Some(data) = data(message) else { continue };
-                    // If the reader stops early, it reports its own error.
-                    if chunks.send(Ok(data)).await.is_err() {
-                        return Ok(());
+                    let Some(mut data) = data(message) else { continue };
+                    // In pieces, so that the queue cannot hold many of the largest messages.
+                    while !data.is_empty() {
+                        let piece = data.split_to(data.len().min(CHUNK_BYTES));
+                        // If the reader stops early, it reports its own error.
+                        if chunks.send(Ok(piece)).await.is_err() {
+                            return Ok(());
+                        }
                     }
                 }
                 Ok(None) => return Ok(()),

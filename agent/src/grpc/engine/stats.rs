@@ -1,6 +1,7 @@
 //! Container resource usage (`stats`) and process listing (`top`).
 
 use std::fs;
+use std::io::Read;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -17,10 +18,10 @@ use gantry_rpc::task;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::super::{NodeService, ResponseStream, STREAM_BUFFER, Target};
+use super::super::{NodeService, ResponseStream, STREAM_BUFFER, Target, namespace_of};
 use crate::drivers::handle_error::to_api_error;
 use crate::host::capacity::meminfo_value;
-use crate::host::{blocking, interfaces};
+use crate::host::{blocking, blocking_in_turn, interfaces};
 
 /// Interval between samples of a stats stream.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -176,21 +177,26 @@ fn node_memory() -> u64 {
     meminfo_value(&text, "MemTotal:").unwrap_or_default().0
 }
 
+/// Bytes of all command lines in a listing. Forked processes share the memory of theirs, so a container's limit does not bound the sum.
+const COMMANDS_BYTES_MAX: usize = 4 << 20;
+
 pub(super) async fn top(service: &NodeService, request: TopContainerRequest) -> Result<TopContainerReply, ApiError> {
     let target = service.target(&request.container).await?;
     target.check_running()?;
     service.emit(target.id, "top", &[]);
     let now = service.shared.clock.now();
-    blocking(move || {
+    let namespace = namespace_of(&request.container).unwrap_or_default().to_string();
+    blocking_in_turn("top", &namespace, move || {
         let opened = target.containers.handle(target.id)?;
         let mut pids = opened.processes().map_err(|error| to_api_error(target.id, &error))?;
         pids.sort_unstable();
         if !request.options.is_empty() {
             return run_ps(&request.options, &pids);
         }
+        let share = COMMANDS_BYTES_MAX / pids.len().max(1);
         Ok(TopContainerReply {
             titles: TITLES.map(ToString::to_string).to_vec(),
-            processes: pids.into_iter().filter_map(|pid| process(pid, now)).collect(),
+            processes: pids.into_iter().filter_map(|pid| process(pid, now, share)).collect(),
         })
     })
     .await
@@ -241,10 +247,12 @@ fn filter_ps_output(text: &str, pids: &[i32]) -> Option<TopContainerReply> {
 }
 
 /// Returns one line of `ps -ef`, or `None` if the process has exited.
-fn process(pid: i32, now: Timestamp) -> Option<TopProcess> {
+fn process(pid: i32, now: Timestamp, command_bytes_max: usize) -> Option<TopProcess> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let command = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+    let file = fs::File::open(format!("/proc/{pid}/cmdline")).ok()?;
+    let mut command = Vec::new();
+    file.take(command_bytes_max as u64).read_to_end(&mut command).ok()?;
     // The name in parentheses may contain any character (proc_pid_stat(5)).
     let name = stat.split_once('(')?.1.rsplit_once(')')?.0;
     let rest = stat.rsplit_once(')')?.1;
@@ -341,7 +349,9 @@ mod tests {
     #[test]
     fn this_process_is_shown_with_its_command() {
         let pid = i32::try_from(std::process::id()).expect("a pid");
-        let shown = process(pid, Timestamp(1_700_000_000_000)).expect("it runs");
+        let now = Timestamp(1_700_000_000_000);
+        assert_eq!(process(pid, now, 1).expect("it runs").fields[7].len(), 1);
+        let shown = process(pid, now, COMMANDS_BYTES_MAX).expect("it runs");
         assert_eq!(shown.fields.len(), TITLES.len());
         assert_eq!(shown.fields[1], pid.to_string());
         let program = std::env::args().next().expect("a program has a name");

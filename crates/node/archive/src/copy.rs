@@ -16,6 +16,47 @@ use rustix::fs::{SeekFrom, seek};
 
 use crate::entry_at::{EntryAt, Metadata};
 
+/// Maximum estimated memory for the hard links of a copy: about 400,000 files.
+const LINKS_BYTES_MAX: usize = 64 << 20;
+/// Estimated memory per file in [`FirstLinks`], apart from its path.
+const LINK_BYTES: usize = 80;
+
+/// The first path of each file that has several hard links, in bounded memory.
+#[derive(Debug)]
+pub struct FirstLinks {
+    paths: HashMap<(u64, u64), PathBuf>,
+    bytes_left: usize,
+}
+
+impl FirstLinks {
+    /// Creates a table that takes at most about `bytes_max` of memory.
+    #[must_use]
+    pub fn new(bytes_max: usize) -> Self {
+        Self {
+            paths: HashMap::new(),
+            bytes_left: bytes_max,
+        }
+    }
+
+    /// Returns the first path of the file with this device and inode, or records `path` as that and returns `None`.
+    ///
+    /// # Errors
+    /// Fails if the file is new and the table is full.
+    pub fn earlier_path(&mut self, inode: (u64, u64), path: &Path) -> io::Result<Option<PathBuf>> {
+        if let Some(first) = self.paths.get(&inode) {
+            return Ok(Some(first.clone()));
+        }
+        let Some(bytes_left) = self.bytes_left.checked_sub(LINK_BYTES + path.as_os_str().len()) else {
+            return Err(io::Error::other(
+                "too many files have hard links; replace some with copies",
+            ));
+        };
+        self.bytes_left = bytes_left;
+        self.paths.insert(inode, path.to_path_buf());
+        Ok(None)
+    }
+}
+
 /// How [`copy_tree`] handles non-directories.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CopyMode {
@@ -28,11 +69,11 @@ pub enum CopyMode {
 /// Copies the content and metadata of the directory `from` into the empty directory `to`. A container may be writing to `from`.
 ///
 /// # Errors
-/// Returns the OS error, or an error if a path in the tree exceeds `PATH_MAX`.
+/// Returns the OS error, or an error if a path in the tree exceeds `PATH_MAX` or too many files have hard links.
 pub fn copy_tree(from: &Path, to: &Path, files: CopyMode) -> io::Result<()> {
     let from = Rc::new(open_directory(AT_FDCWD, from)?);
     let to = open_directory(AT_FDCWD, to)?;
-    let mut first_links = HashMap::new();
+    let mut first_links = FirstLinks::new(LINKS_BYTES_MAX);
     walk(&from, |entry| {
         check_path_length(entry.path)?;
         let source = EntryAt::new(Rc::new(entry.parent.try_clone_to_owned()?), entry.name);
@@ -60,19 +101,14 @@ fn metadata_of(source: &EntryAt, status: &FileStat) -> io::Result<Metadata> {
 }
 
 /// Returns the existing copy of the entry's inode, if another hard link to it has already been copied.
-fn first_link(
-    to: &OwnedFd,
-    entry: &Entry<'_>,
-    known: &mut HashMap<(u64, u64), PathBuf>,
-) -> io::Result<Option<EntryAt>> {
+fn first_link(to: &OwnedFd, entry: &Entry<'_>, known: &mut FirstLinks) -> io::Result<Option<EntryAt>> {
     if entry.status.st_nlink < 2 || file_type(entry.status) == SFlag::S_IFSOCK {
         return Ok(None);
     }
     let inode = (entry.status.st_dev, entry.status.st_ino);
-    let first = known.entry(inode).or_insert_with(|| entry.path.to_path_buf());
-    let is_later = first.as_path() != entry.path;
-    is_later
-        .then(|| EntryAt::find(to, first, Resolve::NoSymlinks))
+    known
+        .earlier_path(inode, entry.path)?
+        .map(|first| EntryAt::find(to, &first, Resolve::NoSymlinks))
         .transpose()
 }
 
@@ -134,5 +170,16 @@ mod tests {
         assert_ne!(status(to.join("twin")).ino(), status(from.join("twin")).ino());
         assert!(status(to.join("twin")).blocks() * 512 < 8 << 20);
         assert!(status(to.join("root")).is_symlink());
+    }
+
+    #[test]
+    fn a_full_table_of_links_takes_no_further_file() {
+        let mut links = FirstLinks::new(2 * LINK_BYTES);
+        assert_eq!(links.earlier_path((0, 1), Path::new("a")).unwrap(), None);
+        assert!(links.earlier_path((0, 2), Path::new("b")).is_err());
+        assert_eq!(
+            links.earlier_path((0, 1), Path::new("c")).unwrap(),
+            Some(PathBuf::from("a"))
+        );
     }
 }

@@ -24,7 +24,7 @@ pub mod unchanged;
 pub mod xattr;
 
 #[cfg(target_os = "linux")]
-pub use copy::{CopyMode, copy_tree};
+pub use copy::{CopyMode, FirstLinks, copy_tree};
 #[cfg(target_os = "linux")]
 pub use entry_at::{EntryAt, Metadata, ensure_directory};
 #[cfg(target_os = "linux")]

@@ -21,6 +21,11 @@ use crate::handle::require_record;
 use crate::prepare::{ROOT_FILE, RootRecord};
 use crate::{Handle, HandleError};
 
+/// Maximum estimated memory of a list of changes: about 200,000 of them.
+const CHANGES_BYTES_MAX: usize = 32 << 20;
+/// Estimated memory per change, apart from its path.
+const CHANGE_BYTES: usize = 64;
+
 /// A changed path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileChange {
@@ -46,13 +51,14 @@ impl Handle {
     /// excluded. Works on running and stopped containers.
     ///
     /// # Errors
-    /// Fails if a layer cannot be read.
+    /// Fails if a layer cannot be read, or if there are too many changes.
     pub fn changes(&self) -> Result<Vec<FileChange>, HandleError> {
         let record: RootRecord = require_record(&self.bundle, ROOT_FILE)?;
         let upper = record.writable.join("upper");
         let mut comparison = Comparison {
             record: &record,
             found: Vec::new(),
+            found_bytes: 0,
         };
         let compared = File::open(&upper).and_then(|root| walk(root, |entry| comparison.entry(entry)));
         compared.map_err(HandleError::io("compare", &upper))?;
@@ -65,6 +71,7 @@ impl Handle {
 struct Comparison<'a> {
     record: &'a RootRecord,
     found: Vec<FileChange>,
+    found_bytes: usize,
 }
 
 fn is_whiteout(metadata: &Metadata) -> bool {
@@ -85,7 +92,7 @@ impl Comparison<'_> {
             Visit::Enter => return Ok(()),
             Visit::Leave => (true, self.leave(entry, path)?),
             Visit::Leaf if file_type(status) == SFlag::S_IFCHR && status.st_rdev == 0 => {
-                self.add(path, ChangeKind::Deleted);
+                self.add(path, ChangeKind::Deleted)?;
                 return Ok(());
             }
             Visit::Leaf => (false, file_type(status) == SFlag::S_IFREG && status.st_size == 0),
@@ -98,14 +105,14 @@ impl Comparison<'_> {
         let has_changes_below = self.found.last().is_some_and(|change| change.path.starts_with(path));
         match in_image {
             None if is_dir && !has_changes_below && self.leads_to_mount(path) => {}
-            None => self.add(path, ChangeKind::Added),
+            None => self.add(path, ChangeKind::Added)?,
             // The directory was copied up only to create a mount point below it, which is not a user-visible change.
             Some(image) if is_dir && image.is_dir() && !has_changes_below && self.leads_to_mount(path) => {
                 if (status.st_mode, status.st_uid, status.st_gid) != (image.mode(), image.uid(), image.gid()) {
-                    self.add(path, ChangeKind::Changed);
+                    self.add(path, ChangeKind::Changed)?;
                 }
             }
-            Some(_) => self.add(path, ChangeKind::Changed),
+            Some(_) => self.add(path, ChangeKind::Changed)?,
         }
         Ok(())
     }
@@ -120,18 +127,25 @@ impl Comparison<'_> {
         if is_opaque(&proc_path(&directory).join(".")) {
             for name in self.names_in_image(path)? {
                 if present.binary_search(&name).is_err() {
-                    self.add(&path.join(name), ChangeKind::Deleted);
+                    self.add(&path.join(name), ChangeKind::Deleted)?;
                 }
             }
         }
         Ok(present.is_empty())
     }
 
-    fn add(&mut self, path: &Path, kind: ChangeKind) {
+    fn add(&mut self, path: &Path, kind: ChangeKind) -> io::Result<()> {
+        self.found_bytes += CHANGE_BYTES + path.as_os_str().len();
+        if self.found_bytes > CHANGES_BYTES_MAX {
+            return Err(io::Error::other(
+                "too many changes to list; export the container instead",
+            ));
+        }
         self.found.push(FileChange {
             path: path.to_path_buf(),
             kind,
         });
+        Ok(())
     }
 
     /// Returns the metadata of a path in the merged lower layers.
@@ -174,5 +188,33 @@ impl Comparison<'_> {
 
     fn leads_to_mount(&self, path: &Path) -> bool {
         self.record.targets.iter().any(|target| target.starts_with(path))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_list_of_changes_is_limited() {
+        let record = RootRecord {
+            lower: Vec::new(),
+            writable: PathBuf::new(),
+            mount_point: PathBuf::new(),
+            binds: Vec::new(),
+            tmpfs_targets: Vec::new(),
+            targets: Vec::new(),
+            ranges: None,
+            is_read_only: false,
+            user: (String::new(), None),
+            unpopulated: Vec::new(),
+        };
+        let mut comparison = Comparison {
+            record: &record,
+            found: Vec::new(),
+            found_bytes: 0,
+        };
+        let path = PathBuf::from("a".repeat(4000));
+        assert!((0..CHANGES_BYTES_MAX / 4000).any(|_| comparison.add(&path, ChangeKind::Added).is_err()));
     }
 }

@@ -31,6 +31,9 @@ use crate::xattr::is_node_specific;
 /// A smaller file takes at most two blocks, and is written faster than it is looked up.
 const SHARED_BYTES_MIN: u64 = 8 << 10;
 
+/// Bounds the paths that [`Extractor::stop_sharing`] keeps in memory.
+const SHARED_PATH_BYTES_MAX: usize = 256;
+
 /// Far below the 65,000 links that ext4 allows, so that another layer cannot use up those that this one's own hard links need.
 const LINKS_MAX: u64 = 1000;
 
@@ -58,7 +61,7 @@ pub(super) struct Candidate {
 impl OtherLayers {
     /// Returns the file that a member should be compared with. Errors count as no file, since sharing is optional.
     pub(super) fn find(&self, path: &Path, member: &Member, metadata: &Metadata) -> Option<Candidate> {
-        if member.size < SHARED_BYTES_MIN || member.sparse.is_some() {
+        if member.size < SHARED_BYTES_MIN || member.sparse.is_some() || path.as_os_str().len() > SHARED_PATH_BYTES_MAX {
             return None;
         }
         let mut roots = self.roots.iter();

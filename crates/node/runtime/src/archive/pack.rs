@@ -1,6 +1,5 @@
 //! Packs files from a container's root into a tar stream.
 
-use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -8,7 +7,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
-use gantry_archive::{Entry, Kind, TarWriter};
+use gantry_archive::{Entry, FirstLinks, Kind, TarWriter};
 use gantry_sys::Errno;
 use gantry_sys::path::{Resolve, open_in_root};
 use gantry_sys::tree::{Visit, check_path_length, file_type, names, open_directory, walk};
@@ -22,6 +21,8 @@ use super::{CopyError, PathStat};
 
 /// Maximum symlinks followed before a path is considered a loop. Same as the kernel's `MAXSYMLINKS`.
 const LINKS_MAX: u32 = 40;
+/// Maximum estimated memory for hard links: about 100,000 files. Each link to a further file is packed as a copy.
+const HARD_LINKS_BYTES_MAX: usize = 16 << 20;
 
 pub(super) fn stat_path(view: &RootView, path: &Path) -> Result<PathStat, CopyError> {
     let failed = |errno| CopyError::from_errno("stat", path, errno);
@@ -121,8 +122,7 @@ fn open_tree(view: &RootView, path: &Path) -> Result<OwnedFd, CopyError> {
 struct Packer<'a, W: Write> {
     view: &'a RootView,
     tar: TarWriter<W>,
-    /// The first packed path of each file with several hard links, by device and inode.
-    links: BTreeMap<(u64, u64), PathBuf>,
+    links: FirstLinks,
 }
 
 impl<'a, W: Write> Packer<'a, W> {
@@ -130,7 +130,7 @@ impl<'a, W: Write> Packer<'a, W> {
         Self {
             view,
             tar: TarWriter::new(stream),
-            links: BTreeMap::new(),
+            links: FirstLinks::new(HARD_LINKS_BYTES_MAX),
         }
     }
 
@@ -220,8 +220,7 @@ impl<'a, W: Write> Packer<'a, W> {
             return None;
         }
         let inode = (status.st_dev, status.st_ino);
-        let first = self.links.entry(inode).or_insert_with(|| entry_name.to_path_buf());
-        (first.as_path() != entry_name).then(|| first.clone())
+        self.links.earlier_path(inode, entry_name).ok().flatten()
     }
 }
 

@@ -4,6 +4,7 @@
 //! **Invariant:** stack use and the number of open descriptors do not depend on the depth of the tree, unlike those of
 //! `std::fs::remove_dir_all`.
 
+use std::collections::BinaryHeap;
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -19,6 +20,11 @@ use crate::{Errno, Result};
 
 /// Directories that a walk keeps open. Ancestors beyond them are closed, and reopened through `..` on the way up.
 const OPEN_DIRECTORIES_MAX: usize = 16;
+
+/// Estimated memory for the names of one directory: about 200,000. A larger directory is read once for each such part.
+const LISTING_BYTES_MAX: usize = 16 << 20;
+/// Estimated memory per name, apart from its text.
+const NAME_BYTES: usize = 48;
 
 /// The longest path in bytes: `PATH_MAX` without the terminating NUL.
 pub const PATH_BYTES_MAX: usize = 4095;
@@ -49,28 +55,111 @@ pub struct Entry<'a> {
     pub status: &'a FileStat,
 }
 
+/// The sorted names in a directory, without `.` and `..`, in bounded memory.
+#[derive(Debug)]
+pub struct Listing {
+    loaded: std::vec::IntoIter<OsString>,
+    /// The first name after the loaded ones.
+    rest: Option<OsString>,
+    bytes: usize,
+    bytes_max: usize,
+}
+
+impl Listing {
+    /// Starts to list a directory.
+    ///
+    /// # Errors
+    /// Any error from the kernel.
+    pub fn read(directory: BorrowedFd<'_>) -> Result<Self> {
+        Self::read_from(directory, OsStr::new(""), LISTING_BYTES_MAX)
+    }
+
+    /// Loads as many names from `first` on as fit in `bytes_max`, which must suffice for one.
+    fn read_from(directory: BorrowedFd<'_>, first: &OsStr, bytes_max: usize) -> Result<Self> {
+        let mut entries = Dir::from_fd(open_directory(directory, ".")?)?;
+        let mut smallest: BinaryHeap<OsString> = BinaryHeap::new();
+        let mut rest: Option<OsString> = None;
+        let mut bytes = 0;
+        for entry in entries.iter() {
+            let entry = entry?;
+            let name = OsStr::from_bytes(entry.file_name().to_bytes());
+            if name == "." || name == ".." || name < first || rest.as_deref().is_some_and(|rest| name >= rest) {
+                continue;
+            }
+            bytes += NAME_BYTES + name.len();
+            smallest.push(name.to_os_string());
+            while bytes > bytes_max
+                && let Some(largest) = smallest.pop()
+            {
+                bytes -= NAME_BYTES + largest.len();
+                rest = Some(largest);
+            }
+        }
+        let mut names = smallest.into_vec();
+        names.sort_unstable();
+        // A name that is removed and created during the read can appear twice.
+        names.dedup();
+        Ok(Self {
+            loaded: names.into_iter(),
+            rest,
+            bytes,
+            bytes_max,
+        })
+    }
+
+    /// Returns the next name. `directory` must be the one that was read.
+    ///
+    /// # Errors
+    /// Any error from the kernel.
+    pub fn next_name(&mut self, directory: BorrowedFd<'_>) -> Result<Option<OsString>> {
+        if self.loaded.as_slice().is_empty()
+            && let Some(first) = self.rest.take()
+        {
+            match Self::read_from(directory, &first, self.bytes_max) {
+                // The directory was removed.
+                Err(Errno::ENOENT) => {}
+                result => *self = result?,
+            }
+        }
+        Ok(self.loaded.next())
+    }
+
+    /// Drops the loaded names, which are read again when they are needed. Returns the bytes that they counted as.
+    fn unload(&mut self) -> usize {
+        if let Some(next) = std::mem::take(&mut self.loaded).next() {
+            self.rest = Some(next);
+        }
+        std::mem::take(&mut self.bytes)
+    }
+}
+
 /// A directory on the path from the root to the current entry.
 struct Level {
     /// `None` while the walk is more than [`OPEN_DIRECTORIES_MAX`] levels deeper.
     directory: Option<OwnedFd>,
     name: OsString,
     status: FileStat,
-    pending: std::vec::IntoIter<OsString>,
+    pending: Listing,
 }
 
 impl Level {
-    fn open(parent: impl AsFd, name: &OsStr) -> Result<Self> {
+    fn open(parent: impl AsFd, name: &OsStr, listing_bytes_max: usize) -> Result<Self> {
         let directory = open_directory(parent, name)?;
         Ok(Self {
             name: name.to_os_string(),
             status: fstat(&directory)?,
-            pending: names(&directory)?.into_iter(),
+            pending: Listing::read_from(directory.as_fd(), OsStr::new(""), listing_bytes_max)?,
             directory: Some(directory),
         })
     }
 
     fn directory(&self) -> Result<BorrowedFd<'_>> {
         self.directory.as_ref().map(AsFd::as_fd).ok_or(Errno::EBADF)
+    }
+
+    fn next_name(&mut self) -> Result<Option<OsString>> {
+        let directory = self.directory.as_ref().ok_or(Errno::EBADF)?;
+        self.pending.next_name(directory.as_fd())
     }
 
     /// Reopens a closed directory from its child. Fails with `ESTALE` if the child was moved elsewhere.
@@ -93,10 +182,22 @@ impl Level {
 /// The first error from `visitor` or the kernel; `ESTALE` if a deeply nested directory is moved during the walk.
 pub fn walk<E: From<Errno>>(
     root: impl AsFd,
+    visitor: impl FnMut(&Entry<'_>) -> std::result::Result<(), E>,
+) -> std::result::Result<(), E> {
+    walk_within(root, LISTING_BYTES_MAX, visitor)
+}
+
+/// The names of the current directory take up to `listing_bytes_max`, and those of all its ancestors twice that.
+fn walk_within<E: From<Errno>>(
+    root: impl AsFd,
+    listing_bytes_max: usize,
     mut visitor: impl FnMut(&Entry<'_>) -> std::result::Result<(), E>,
 ) -> std::result::Result<(), E> {
-    let mut current = Level::open(root, OsStr::new("."))?;
+    let mut current = Level::open(root, OsStr::new("."), listing_bytes_max)?;
     let mut ancestors: Vec<Level> = Vec::new();
+    let mut ancestors_bytes = 0_usize;
+    // The number of outermost ancestors that hold no names.
+    let mut unloaded = 0_usize;
     let mut path = PathBuf::new();
     let mut report = |visit, parent: &Level, name: &OsStr, path: &Path, status: &FileStat| {
         visitor(&Entry {
@@ -108,8 +209,10 @@ pub fn walk<E: From<Errno>>(
         })
     };
     loop {
-        let Some(name) = current.pending.next() else {
+        let Some(name) = current.next_name()? else {
             let Some(parent) = ancestors.pop() else { return Ok(()) };
+            ancestors_bytes -= parent.pending.bytes;
+            unloaded = unloaded.min(ancestors.len());
             let child = std::mem::replace(&mut current, parent);
             current.reopen(&child)?;
             report(Visit::Leave, &current, &child.name, &path, &child.status)?;
@@ -126,13 +229,18 @@ pub fn walk<E: From<Errno>>(
             path.pop();
             continue;
         }
-        let child = match Level::open(current.directory()?, &name) {
+        let child = match Level::open(current.directory()?, &name, listing_bytes_max) {
             Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => continue,
             result => result?,
         };
         path.push(&name);
         report(Visit::Enter, &current, &name, &path, &child.status)?;
+        ancestors_bytes += current.pending.bytes;
         ancestors.push(std::mem::replace(&mut current, child));
+        while ancestors_bytes > 2 * listing_bytes_max {
+            ancestors_bytes -= ancestors[unloaded].pending.unload();
+            unloaded += 1;
+        }
         if let Some(distant) = ancestors.len().checked_sub(OPEN_DIRECTORIES_MAX) {
             ancestors[distant].directory = None;
         }
@@ -173,17 +281,9 @@ pub fn open_directory(parent: impl AsFd, path: impl AsRef<Path>) -> Result<Owned
 /// # Errors
 /// Any error from the kernel.
 pub fn names(directory: impl AsFd) -> Result<Vec<OsString>> {
-    let mut listing = Dir::from_fd(open_directory(directory, ".")?)?;
-    let mut names = Vec::new();
-    for entry in listing.iter() {
-        let entry = entry?;
-        let name = OsStr::from_bytes(entry.file_name().to_bytes());
-        if name != "." && name != ".." {
-            names.push(name.to_os_string());
-        }
-    }
-    names.sort_unstable();
-    Ok(names)
+    Ok(Listing::read_from(directory.as_fd(), OsStr::new(""), usize::MAX)?
+        .loaded
+        .collect())
 }
 
 /// Deletes a file, a symlink, or a directory with everything in it. Only the last component of `path` is untrusted.
@@ -318,5 +418,32 @@ mod tests {
         };
         let root = open_directory(AT_FDCWD, top.path()).unwrap();
         assert_eq!(walk(root, move_away), Err(Errno::ESTALE));
+    }
+
+    fn visited(root: &OwnedFd, listing_bytes_max: usize) -> Vec<PathBuf> {
+        let mut seen = Vec::new();
+        let walked = walk_within(root, listing_bytes_max, |entry| -> Result<()> {
+            seen.push(entry.path.to_path_buf());
+            Ok(())
+        });
+        walked.unwrap();
+        seen
+    }
+
+    #[test]
+    fn directories_that_do_not_fit_in_memory_are_walked_in_the_same_order() {
+        let top = tempfile::tempdir().unwrap();
+        let mut path = top.path().to_path_buf();
+        for _ in 0..2 * OPEN_DIRECTORIES_MAX {
+            for name in ["g", "a", "e", "d", "b", "f", "c"] {
+                fs::create_dir(path.join(name)).unwrap();
+            }
+            path.push("d");
+        }
+        let root = open_directory(AT_FDCWD, top.path()).unwrap();
+        let three_names = 3 * (NAME_BYTES + 1);
+        let listing = Listing::read_from(root.as_fd(), OsStr::new(""), three_names).unwrap();
+        assert_eq!(listing.loaded.len(), 3);
+        assert_eq!(visited(&root, three_names), visited(&root, LISTING_BYTES_MAX));
     }
 }

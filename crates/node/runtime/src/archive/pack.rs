@@ -10,7 +10,7 @@ use std::path::{Component, Path, PathBuf};
 use gantry_archive::{Entry, FirstLinks, Kind, TarWriter};
 use gantry_sys::Errno;
 use gantry_sys::path::{Resolve, open_in_root};
-use gantry_sys::tree::{Visit, check_path_length, file_type, names, open_directory, walk};
+use gantry_sys::tree::{Listing, Visit, check_path_length, file_type, open_directory, walk};
 use nix::fcntl::{AtFlags, OFlag, readlinkat};
 use nix::libc::stat as Status;
 use nix::sys::stat::{Mode, SFlag, fstat, fstatat};
@@ -147,7 +147,8 @@ impl<'a, W: Write> Packer<'a, W> {
     fn root(&mut self, root: BorrowedFd<'_>, entry_name: &Path) -> io::Result<()> {
         let own = fstat(root)?;
         self.append(root, OsStr::new("."), &own, entry_name)?;
-        for name in names(root)? {
+        let mut listing = Listing::read(root)?;
+        while let Some(name) = listing.next_name(root)? {
             let name = name.as_os_str();
             let status = match fstatat(root, name, AtFlags::AT_SYMLINK_NOFOLLOW) {
                 Err(Errno::ENOENT) => continue,

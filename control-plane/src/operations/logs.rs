@@ -416,6 +416,8 @@ async fn open(
 ) -> Opened {
     let agent_request = LogsRequest {
         tail,
+        // The agent limits the reads of each namespace, and the client may have named any.
+        namespace: replica.namespace.to_string(),
         replica: replica.id.to_string(),
         container: container.to_string(),
         services: Vec::new(),

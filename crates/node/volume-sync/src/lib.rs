@@ -12,8 +12,7 @@
 //! **Invariant:** neither the trees nor the peer can cause an access outside the source and staging directories. Paths
 //! are resolved by the kernel without symlinks (`tree.rs`), and the peer supplies single names only (`mirror.rs`).
 //! **Invariant:** a file is skipped only if every write since it was read must have changed its stamp (`stamp.rs`).
-//! **Invariant:** messages, directory listings and the table of hard links have fixed limits (`limits.rs`). Only the
-//! removal of a staged directory, by `gantry_sys::tree::remove_at`, holds all of its names.
+//! **Invariant:** messages, directory listings and the table of hard links have fixed limits (`limits.rs`).
 //! Out of scope: authentication, encryption, timeouts, and stopping the writers.
 
 mod blocks;

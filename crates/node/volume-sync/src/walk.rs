@@ -1,6 +1,6 @@
 //! Traversal of a tree that may be changing, depth first and sorted by name.
 //!
-//! Unlike `gantry_sys::tree::walk`, it has bounded memory, stops at mount points, and continues if a directory moves.
+//! Unlike `gantry_sys::tree::walk`, it stops at mount points, and continues if a directory moves.
 
 use std::ffi::CString;
 use std::os::fd::OwnedFd;

@@ -26,9 +26,9 @@ use super::{joins, project_files, seccomp};
 use crate::container::files::{self, HostInfo};
 use crate::data_dir::Record;
 use crate::drivers::{LaunchNetwork, LaunchSpec, ReadyImage, ReadyMount, ReadySource, Sandbox, VolumeOwner, volumes};
-use crate::host::blocking;
 use crate::host::capacity::host_name;
 use crate::host::resolv_conf::ResolvConf;
+use crate::host::{blocking, blocking_in_turn};
 use crate::node::context::Shared;
 use crate::pressure::oom_score_adj;
 
@@ -456,7 +456,7 @@ async fn inherit(
                 .iter()
                 .find(|init_container| init_container.has_volumes_of(name));
             if first.is_some_and(|first| first.name == target.name) {
-                populate_volumes(shared, &other).await?;
+                populate_volumes(shared, &item.namespace, &other).await?;
             }
             for (own, inherited) in [
                 (&mut spec.configs, other.container.configs),
@@ -546,7 +546,7 @@ async fn inherit(
 }
 
 /// Fills the empty volumes of a container from its image, as its first start would, for an init container that runs before.
-async fn populate_volumes(shared: &Shared, content: &Content) -> Result<(), Failure> {
+async fn populate_volumes(shared: &Shared, namespace: &Name, content: &Content) -> Result<(), Failure> {
     let fillable = content.mounts.iter().filter_map(|mount| match &mount.source {
         ReadySource::Volume { path, no_copy, .. } => (!no_copy).then(|| (mount.target.clone(), path.clone())),
         ReadySource::Bind { .. } | ReadySource::Tmpfs { .. } => None,
@@ -560,7 +560,7 @@ async fn populate_volumes(shared: &Shared, content: &Content) -> Result<(), Fail
         .volumes
         .mount_image(content.image.layers.clone(), None)
         .await?;
-    blocking(move || match &image {
+    blocking_in_turn("populate", namespace.as_str(), move || match &image {
         ReadySource::Volume { path: root, .. } => fillable
             .iter()
             .try_for_each(|(target, volume)| volumes::image::populate(root, target, volume)),

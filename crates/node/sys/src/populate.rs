@@ -4,7 +4,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 
 use nix::fcntl::{AtFlags, renameat};
@@ -13,7 +13,7 @@ use nix::sys::time::TimeSpec;
 use nix::unistd::{Gid, Uid, fchown};
 
 use crate::Errno;
-use crate::tree::{names, open_directory, remove_at};
+use crate::tree::{Listing, open_directory, remove_at};
 
 /// Holds a copy that may be incomplete.
 const PARTIAL: &str = ".gantry-copying";
@@ -33,12 +33,12 @@ pub fn populate(
     if open_directory(volume, PARTIAL).is_ok() {
         remove_at(volume, Path::new(PARTIAL))?;
     }
-    if names(volume)?.is_empty() {
+    if is_empty(volume)? {
         mkdirat(volume, PARTIAL, Mode::S_IRWXU)?;
         let staging = File::from(open_directory(volume, PARTIAL)?);
         copy(&staging)?;
         // Otherwise a power cut would leave empty files in a volume that is never populated again.
-        if !names(&staging)?.is_empty() {
+        if !is_empty(staging.as_fd())? {
             nix::unistd::syncfs(&staging)?;
         }
         renameat(volume, PARTIAL, volume, COMPLETE)?;
@@ -47,7 +47,8 @@ pub fn populate(
         Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => return Ok(()),
         opened => opened?,
     };
-    for name in names(&complete)? {
+    let mut listing = Listing::read(complete.as_fd())?;
+    while let Some(name) = listing.next_name(complete.as_fd())? {
         // NFS has no `RENAME_NOREPLACE`.
         match fstatat(volume, name.as_os_str(), AtFlags::AT_SYMLINK_NOFOLLOW) {
             Ok(_) => {}
@@ -65,14 +66,18 @@ pub fn populate(
     Ok(futimens(volume, &accessed, &modified)?)
 }
 
+fn is_empty(directory: BorrowedFd<'_>) -> io::Result<bool> {
+    Ok(Listing::read(directory)?.next_name(directory)?.is_none())
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::os::fd::AsFd;
 
     use nix::sys::stat::fstat;
 
     use super::*;
+    use crate::tree::names;
 
     /// Copies `files` and then returns `result`. Returns the names in the volume.
     fn attempt(path: &Path, files: &[&str], result: io::Result<()>) -> Vec<std::ffi::OsString> {

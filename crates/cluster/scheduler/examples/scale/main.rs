@@ -1,14 +1,15 @@
 //! Benchmarks scheduling throughput and packing quality.
 //!
-//! `cargo run --profile bench -p gantry-scheduler --example scale [speed [NODES [SERVICES [REPLICAS]]] | quality]`
+//! `cargo run --profile bench -p gantry-scheduler --example scale [speed [NODES [SERVICES [REPLICAS]]] | quality | packing TRACE]`
 //!
 //! `speed` fills a cluster, batch by batch, with services that have constraints and spread preferences, and prints
 //! placements per second for each twentieth of the run: the last should be as fast as the first. `quality` packs
 //! measured and estimated size mixes and compares the number of nodes used with first-fit-decreasing and with a lower
-//! bound.
+//! bound. `packing` replays a trace; see `tests/bench/packing`.
 
 mod cluster;
 mod mixes;
+mod packing;
 mod quality;
 mod traces;
 
@@ -26,6 +27,7 @@ fn main() {
         |index: usize, otherwise: u64| words.get(index).and_then(|text| text.parse().ok()).unwrap_or(otherwise);
     match words.first().map(String::as_str) {
         Some("quality") => quality::run(),
+        Some("packing") => packing::run(words.get(1).map_or("", String::as_str), number(2, 1)),
         Some("one") => one_more(number(1, 10_000), number(2, 1_000), number(3, 1_000_000)),
         Some(_) | None => {
             speed(number(1, 10_000), number(2, 2_000), number(3, 2_000_000));

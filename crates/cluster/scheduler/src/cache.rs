@@ -17,7 +17,9 @@ use gantry_state::{Change, Key, Object, State};
 use crate::allocation::{Allocation, ServiceUsage};
 use crate::allocations::Allocations;
 use crate::classes::Classes;
+use crate::devices::DeviceDemand;
 use crate::image::Image;
+use crate::load::Estimate;
 use crate::nodes::Nodes;
 use crate::reservation::Reservation;
 use crate::topology::Topologies;
@@ -31,6 +33,7 @@ pub struct SchedulerCache {
     /// The default placement strategy.
     pub(crate) strategy: Strategy,
     pub(crate) allocations: Allocations,
+    pub(crate) device_demand: DeviceDemand,
     pub(crate) services: IdMap<ServiceId, ServiceUsage>,
     specs: IdMap<(ServiceId, u32), Arc<ServiceSpec>>,
     reservations: BTreeMap<(ServiceId, u32), Arc<Reservation>>,
@@ -300,7 +303,9 @@ impl SchedulerCache {
             && let Some(spec) = self.specs.get(&(replica.service, replica.revision))
         {
             let own = Arc::make_mut(&mut reservation);
-            (own.cpu, own.memory) = replica.effective_spec(spec).reserved();
+            let resized = replica.effective_spec(spec);
+            (own.cpu, own.memory) = resized.reserved();
+            own.estimate = Estimate::of(&resized);
         }
         reservation
     }
@@ -334,6 +339,9 @@ impl SchedulerCache {
         self.nominations.remove(&replica);
         let service = self.services.entry(held.service).or_default();
         service.allocate(&held);
+        if held.holds {
+            self.device_demand.add(&held.reservation);
+        }
         self.nodes.edit(held.node, |used| used.allocate(&held));
         if let Some(before) = self.allocations.insert(replica, held) {
             self.release(&before);
@@ -361,6 +369,9 @@ impl SchedulerCache {
             if service.is_empty() {
                 self.services.remove(&held.service);
             }
+        }
+        if held.holds {
+            self.device_demand.subtract(&held.reservation);
         }
         self.nodes.edit(held.node, |used| used.release(held));
         self.nodes.remove_if_empty(held.node);
@@ -526,6 +537,7 @@ impl PartialEq for SchedulerCache {
     /// Compares the cached contents. Linear in cluster size; intended for tests.
     fn eq(&self, other: &Self) -> bool {
         self.canonical() == other.canonical()
+            && self.device_demand == other.device_demand
             && self.images == other.images
             && self.strategy == other.strategy
             && self.specs == other.specs

@@ -9,11 +9,9 @@ use crate::context::SchedulingContext;
 use crate::filter::FilterFailure;
 use crate::node_usage::NodeUsage;
 use crate::request::Request;
+use crate::reservation::DISK;
 use crate::verbs::Verbs;
 use crate::{NodeIx, SchedulerCache};
-
-/// The resource that is counted in bytes.
-const DISK: &str = "disk";
 
 /// One node's filter result for a replica.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -126,7 +126,8 @@ impl SchedulingContext<'_> {
             && self.isolation == other.isolation
             && *placement == other.request.spec.placement
             && self.request.spec.named_devices().eq(other.request.spec.named_devices())
-            && (&self.reservation, &self.platform) == (&other.reservation, &other.platform)
+            && self.reservation.needs_same_as(&other.reservation)
+            && self.platform == other.platform
     }
 
     fn filter_record(&self, used: &NodeUsage) -> Option<FilterFailure> {

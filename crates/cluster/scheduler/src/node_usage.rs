@@ -7,6 +7,8 @@ use gantry_model::{ByteSize, MilliCpu, NodeId, SmallMap};
 
 use crate::address::AddressAllocator;
 use crate::allocation::Allocation;
+use crate::devices::DevicePool;
+use crate::load::{EstimateTotals, Load};
 use crate::reservation::{HostPort, Reservation};
 
 /// The usage of one node ID. The node's record may not have arrived yet, or may be deleted already.
@@ -22,6 +24,12 @@ pub(crate) struct NodeUsage {
     pub(crate) terminating: ResourceTotals,
     /// The rest of `allocated`, by priority.
     by_priority: SmallMap<i32, ResourceTotals>,
+    /// The part of `allocated` that belongs to global services and jobs.
+    pub(crate) global: ResourceTotals,
+    /// The number of other replicas that reserve CPU, memory or devices.
+    packable_replicas: u32,
+    estimated: EstimateTotals,
+    pub(crate) devices: Vec<DevicePool>,
     pub(crate) ports: BTreeMap<HostPort, u32>,
     pub(crate) addresses: AddressAllocator,
 }
@@ -56,6 +64,17 @@ impl ResourceTotals {
     }
 }
 
+/// What a node runs besides global replicas. Bin packing prefers the earlier variants.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Occupancy {
+    /// A replica that reserves CPU, memory or devices. All other nodes are idle.
+    InUse,
+    /// Only replicas without reservations. They are spread over all nodes, so counting those as in use would end bin packing.
+    Unreserved,
+    #[default]
+    Empty,
+}
+
 /// The fields read in every node scan, packed for cache locality.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct HotFields {
@@ -64,11 +83,15 @@ pub(crate) struct HotFields {
     pub(crate) memory_free: u64,
     pub(crate) cpu_allocated: u64,
     pub(crate) memory_allocated: u64,
-    /// Reciprocal of the allocatable amount, or 0 if that is 0.
+    /// Reciprocal of the [packable](NodeUsage::packable) amount, or 0 if that is 0.
     pub(crate) cpu_scale: f64,
     pub(crate) memory_scale: f64,
     pub(crate) replicas: u32,
     pub(crate) addresses_free: u32,
+    pub(crate) load: Load,
+    /// Of all kinds together.
+    pub(crate) devices_free: u16,
+    pub(crate) occupancy: Occupancy,
 }
 
 impl HotFields {
@@ -89,6 +112,10 @@ impl NodeUsage {
             allocated: ResourceTotals::default(),
             terminating: ResourceTotals::default(),
             by_priority: SmallMap::new(),
+            global: ResourceTotals::default(),
+            packable_replicas: 0,
+            estimated: EstimateTotals::default(),
+            devices: Vec::new(),
             ports: BTreeMap::new(),
             addresses: AddressAllocator::default(),
         }
@@ -97,7 +124,34 @@ impl NodeUsage {
     pub(crate) fn set_record(&mut self, node: Option<Node>) {
         self.cpu_allocatable = node.as_ref().map_or(MilliCpu::ZERO, Node::allocatable_cpu);
         self.memory_allocatable = node.as_ref().map_or(ByteSize::ZERO, Node::allocatable_memory);
+        self.devices = node.as_ref().map_or_else(Vec::new, DevicePool::all_of);
         self.node = node;
+        self.count_free_devices();
+    }
+
+    fn count_free_devices(&mut self) {
+        for pool in &mut self.devices {
+            let allocated = self.allocated.generic.get(&pool.kind).copied().unwrap_or_default();
+            pool.free = pool.allocatable.saturating_sub(allocated);
+        }
+    }
+
+    /// Returns the CPU and memory that global replicas leave, which bin packing takes as the size of the node.
+    pub(crate) fn packable(&self) -> (MilliCpu, ByteSize) {
+        (
+            self.cpu_allocatable - self.global.cpu,
+            self.memory_allocatable - self.global.memory,
+        )
+    }
+
+    const fn occupancy(&self) -> Occupancy {
+        if self.packable_replicas > 0 {
+            Occupancy::InUse
+        } else if self.allocated.replicas > self.global.replicas {
+            Occupancy::Unreserved
+        } else {
+            Occupancy::Empty
+        }
     }
 
     /// Whether the node has neither a record nor allocations.
@@ -121,6 +175,9 @@ impl NodeUsage {
     }
 
     pub(crate) fn generic_free(&self, kind: &str) -> u64 {
+        if let Some(pool) = self.devices.iter().find(|pool| pool.kind == kind) {
+            return pool.free;
+        }
         let has = self.node.as_ref().map_or(0, |node| node.allocatable_generic(kind));
         has.saturating_sub(self.allocated.generic.get(kind).copied().unwrap_or_default())
     }
@@ -155,16 +212,25 @@ impl NodeUsage {
 
     pub(crate) fn hot(&self) -> HotFields {
         let scale = |whole: u64| if whole == 0 { 0.0 } else { 1.0 / whole as f64 };
+        let (cpu, memory) = self.packable();
+        let devices_free = self.devices.iter().map(|pool| pool.free).fold(0, u64::saturating_add);
         HotFields {
             id: self.id.0,
             cpu_free: self.cpu_free().0,
             memory_free: self.memory_free().0,
             cpu_allocated: self.allocated.cpu.0,
             memory_allocated: self.allocated.memory.0,
-            cpu_scale: scale(self.cpu_allocatable.0),
-            memory_scale: scale(self.memory_allocatable.0),
+            cpu_scale: scale(cpu.0),
+            memory_scale: scale(memory.0),
             replicas: self.allocated.replicas,
             addresses_free: u32::try_from(self.addresses_free()).unwrap_or(u32::MAX),
+            load: Load::new(
+                self.estimated,
+                (self.cpu_allocatable, self.memory_allocatable),
+                self.memory_free(),
+            ),
+            devices_free: u16::try_from(devices_free).unwrap_or(u16::MAX),
+            occupancy: self.occupancy(),
         }
     }
 
@@ -177,6 +243,13 @@ impl NodeUsage {
         }
         let reservation = &allocation.reservation;
         self.allocated.add(reservation);
+        self.estimated.add(reservation.estimate);
+        self.count_free_devices();
+        if reservation.is_global {
+            self.global.add(reservation);
+        } else if reservation.is_packable() {
+            self.packable_replicas += 1;
+        }
         if allocation.wanted {
             self.by_priority
                 .or_insert(reservation.priority, ResourceTotals::default())
@@ -198,6 +271,13 @@ impl NodeUsage {
         }
         let reservation = &allocation.reservation;
         self.allocated.subtract(reservation);
+        self.estimated.subtract(reservation.estimate);
+        self.count_free_devices();
+        if reservation.is_global {
+            self.global.subtract(reservation);
+        } else if reservation.is_packable() {
+            self.packable_replicas = self.packable_replicas.saturating_sub(1);
+        }
         if allocation.wanted {
             if let Some(class) = self.by_priority.get_mut(&reservation.priority) {
                 class.subtract(reservation);

@@ -10,7 +10,7 @@ use gantry_model::object::Node;
 use gantry_model::{ByteSize, MilliCpu, NodeId};
 
 use crate::NodeIx;
-use crate::node_usage::{HotFields, NodeUsage};
+use crate::node_usage::{HotFields, NodeUsage, Occupancy};
 
 /// All nodes that have a record or allocations.
 #[derive(Debug, Clone, Default)]
@@ -19,9 +19,9 @@ pub(crate) struct Nodes {
     used: Vec<Option<NodeUsage>>,
     hot: Vec<HotFields>,
     free: Vec<NodeIx>,
-    /// Nodes without replicas, in order of id.
-    empty: BTreeSet<(NodeId, NodeIx)>,
-    /// Bitset of nodes that have replicas.
+    /// The nodes that are not [in use](Occupancy::InUse).
+    idle: BTreeSet<IdleNode>,
+    /// Bitset of the other nodes.
     in_use: Vec<u64>,
     /// Bitset of nodes that fit the most recently requested size. Batches are sorted by size.
     fits: Vec<u64>,
@@ -34,10 +34,32 @@ pub(crate) struct Nodes {
     log_start: u64,
 }
 
-/// Total capacity and allocation of the schedulable nodes.
+/// An idle node. The lowest is brought into use first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct IdleNode {
+    pub(crate) devices_free: u16,
+    pub(crate) occupancy: Occupancy,
+    id: NodeId,
+    pub(crate) node: NodeIx,
+}
+
+impl IdleNode {
+    /// Returns `None` if the node is in use.
+    fn of(node: NodeIx, hot: &HotFields) -> Option<Self> {
+        (hot.occupancy != Occupancy::InUse).then_some(Self {
+            devices_free: hot.devices_free,
+            occupancy: hot.occupancy,
+            id: NodeId(hot.id),
+            node,
+        })
+    }
+}
+
+/// Total capacity and allocation of the schedulable nodes, both without the reservations of global replicas.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Capacity {
     pub(crate) nodes: u64,
+    pub(crate) nodes_with_devices: u64,
     pub(crate) cpu: u64,
     pub(crate) memory: u64,
     pub(crate) cpu_allocated: u64,
@@ -49,18 +71,25 @@ impl Capacity {
         if !used.node.as_ref().is_some_and(Node::is_schedulable) {
             return Self::default();
         }
+        let (cpu, memory) = used.packable();
         Self {
             nodes: 1,
-            cpu: used.cpu_allocatable.0,
-            memory: used.memory_allocatable.0,
-            cpu_allocated: used.allocated.cpu.0,
-            memory_allocated: used.allocated.memory.0,
+            nodes_with_devices: u64::from(!used.devices.is_empty()),
+            cpu: cpu.0,
+            memory: memory.0,
+            cpu_allocated: (used.allocated.cpu - used.global.cpu).0,
+            memory_allocated: (used.allocated.memory - used.global.memory).0,
         }
     }
 
     fn replace(&mut self, before: Self, after: Self) {
         let fields = [
             (&mut self.nodes, before.nodes, after.nodes),
+            (
+                &mut self.nodes_with_devices,
+                before.nodes_with_devices,
+                after.nodes_with_devices,
+            ),
             (&mut self.cpu, before.cpu, after.cpu),
             (&mut self.memory, before.memory, after.memory),
             (&mut self.cpu_allocated, before.cpu_allocated, after.cpu_allocated),
@@ -111,12 +140,12 @@ impl Nodes {
         &self.hot
     }
 
-    /// How many nodes have replicas.
+    /// How many nodes are in use.
     pub(crate) fn in_use(&self) -> u64 {
-        (self.numbers.len() - self.empty.len()) as u64
+        (self.numbers.len() - self.idle.len()) as u64
     }
 
-    /// Returns one 64-node word of the bitset of nodes that have replicas.
+    /// Returns one 64-node word of the bitset of nodes in use.
     pub(crate) fn in_use_mask(&self, word: usize) -> u64 {
         self.in_use.get(word).copied().unwrap_or(0)
     }
@@ -135,9 +164,9 @@ impl Nodes {
         self.fits.get(word).copied().unwrap_or(0)
     }
 
-    /// Iterates over the nodes without replicas, in ID order.
-    pub(crate) fn empty(&self) -> impl Iterator<Item = NodeIx> {
-        self.empty.iter().map(|(_, node)| *node)
+    /// Iterates over the idle nodes, in ascending order.
+    pub(crate) fn idle(&self) -> impl Iterator<Item = IdleNode> {
+        self.idle.iter().copied()
     }
 
     pub(crate) const fn capacity(&self) -> Capacity {
@@ -175,7 +204,7 @@ impl Nodes {
             }
         };
         self.numbers.insert(id, number);
-        self.empty.insert((id, number));
+        self.idle.extend(IdleNode::of(number, &hot));
         self.in_use.resize(self.used.len().div_ceil(64), 0);
         self.fits.resize(self.in_use.len(), 0);
         number
@@ -194,16 +223,18 @@ impl Nodes {
         let index = node as usize;
         if let Some(used) = self.used.get_mut(index).and_then(Option::as_mut) {
             let before = Capacity::of(used);
-            let was_used = used.allocated.replicas > 0;
+            let idle_before = IdleNode::of(node, &self.hot[index]);
             change(used);
             self.capacity.replace(before, Capacity::of(used));
-            if was_used != (used.allocated.replicas > 0) {
-                self.in_use[index / 64] ^= 1 << (index % 64);
-                if !self.empty.remove(&(used.id, node)) {
-                    self.empty.insert((used.id, node));
-                }
-            }
             self.hot[index] = used.hot();
+            let idle = IdleNode::of(node, &self.hot[index]);
+            if idle != idle_before {
+                self.in_use[index / 64] ^= u64::from(idle.is_some() != idle_before.is_some()) << (index % 64);
+                if let Some(idle_before) = idle_before {
+                    self.idle.remove(&idle_before);
+                }
+                self.idle.extend(idle);
+            }
             let word = &mut self.fits[index / 64];
             let bit = index % 64;
             *word = *word & !(1 << bit) | u64::from(self.hot[index].fits(self.size)) << bit;
@@ -213,10 +244,12 @@ impl Nodes {
     pub(crate) fn remove_if_empty(&mut self, node: NodeIx) {
         let index = node as usize;
         if let Some(id) = self.get(node).filter(|used| used.is_empty()).map(|used| used.id) {
+            if let Some(idle) = IdleNode::of(node, &self.hot[index]) {
+                self.idle.remove(&idle);
+            }
             self.used[index] = None;
             self.hot[index] = HotFields::default();
             self.numbers.remove(&id);
-            self.empty.remove(&(id, node));
             self.free.push(node);
         }
     }

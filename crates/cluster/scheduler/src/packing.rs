@@ -4,7 +4,8 @@
 //! resources, relative to the CPU-to-memory ratio of the cluster's demand (fragmentation gradient descent; Weng et al.,
 //! USENIX ATC 2023). If nothing is stranded, the fullest node wins, which keeps an application on few nodes.
 //!
-//! Empty nodes are used when nothing else fits, or when the batch as a whole requires them. A large cluster also opens
+//! Global replicas only make their nodes smaller: a node is idle until another replica reserves something on it.
+//! Idle nodes are used when nothing else fits, or when the batch as a whole requires them. A large cluster also opens
 //! some early instead of filling others with replicas of one shape, so that complementary shapes can be packed with
 //! them later. If there is a backlog, a fraction of the nodes that it will need is available at no cost.
 //!
@@ -14,7 +15,7 @@ use gantry_model::spec::ServiceSpec;
 
 use crate::node_usage::HotFields;
 use crate::nodes::Capacity;
-use crate::reservation::Reservation;
+use crate::reservation::{Reservation, is_global};
 
 /// Weight of a surplus of the non-scarce resource, whose counterpart is missing on another node.
 const SURPLUS_WEIGHT: f64 = 0.2;
@@ -25,7 +26,7 @@ const ROOM_MIN: f64 = 0.05;
 /// The cost of free resources orthogonal to the request, when the batch is the cluster's entire demand.
 const MISMATCH_COST: f64 = 0.5;
 
-/// The cost of opening an empty node early.
+/// The cost of opening an idle node early.
 pub(crate) const AHEAD_COST: f64 = 0.17;
 
 /// Smaller clusters expect too few further services for opening nodes early to pay off.
@@ -34,7 +35,7 @@ const AHEAD_FROM_NODES: u64 = 100;
 /// Above that size, one node in this many may be opened early.
 const AHEAD_ONE_IN: u64 = 5;
 
-/// One in this many of the nodes that a backlog needs may be used early. Using all would leave no empty node for its
+/// One in this many of the nodes that a backlog needs may be used early. Using all would leave no idle node for its
 /// large replicas.
 const BACKLOG_ONE_IN: u64 = 4;
 
@@ -48,9 +49,12 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// Returns the backlog of `replicas` replicas of a spec.
+    /// Returns the backlog of `replicas` replicas of a spec. Global replicas need no further nodes, so they have none.
     #[must_use]
     pub fn of(spec: &ServiceSpec, replicas: u32) -> Self {
+        if is_global(spec) {
+            return Self::default();
+        }
         let (cpu, memory) = spec.reserved();
         Self {
             cpu: u128::from(cpu.0) * u128::from(replicas),

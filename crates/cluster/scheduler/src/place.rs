@@ -13,11 +13,12 @@ use gantry_state::{Op, State};
 use crate::affinity_term::TermKind;
 use crate::allocation::Allocation;
 use crate::context::score::Candidate;
-use crate::context::{FreshNodes, SchedulingContext, Shortlist, SpareNodes};
+use crate::context::{SchedulingContext, Shortlist, SpareNodes};
+use crate::nodes::Capacity;
 use crate::packing::{Backlog, Demand};
 use crate::queue::{Queue, SpreadDomains, best_of};
 use crate::request::Request;
-use crate::reservation::Reservation;
+use crate::reservation::{Reservation, is_global};
 use crate::volumes::VolumeBindings;
 use crate::{NodeIx, SchedulerCache};
 
@@ -54,10 +55,12 @@ pub enum ScoringRule {
     Bound,
     /// The best-packed node.
     BestPacked,
+    /// The best-packed node, in a cluster with devices that must not be stranded.
+    BestPackedWithDevices,
     /// The least allocated node.
     Emptiest,
-    /// The node with the fewest replicas; used when nothing is reserved.
-    FewestReplicas,
+    /// The node with the lowest estimated load for its size; used when nothing is reserved.
+    LeastLoaded,
 }
 
 impl PlacementReason {
@@ -84,8 +87,9 @@ impl PlacementReason {
                 };
             }
             ScoringRule::BestPacked => "the best packed",
+            ScoringRule::BestPackedWithDevices => "the best packed, preferring to keep free devices usable",
             ScoringRule::Emptiest => "the least allocated",
-            ScoringRule::FewestReplicas => "the one with the fewest replicas",
+            ScoringRule::LeastLoaded => "the least loaded for its size",
         };
         let mut summary = format!(
             "placed here: {}, {} of the service already here; chose {rule}",
@@ -271,15 +275,14 @@ impl SchedulerCache {
         } = self.shortlist(&ctx, group.len(), SpareNodes::Counted);
         let groups = self.groups(&ctx);
         if search == Search::Scan || must_scan(&ctx, &best, &groups) {
-            let fresh = ctx.fresh;
             for request in group {
-                self.scan_and_place(request, batch, &fresh, decided);
+                self.scan_and_place(request, batch, &ctx, decided);
             }
             return None;
         }
         let mut queue = Queue::new(best, groups);
         for (index, request) in group.iter().enumerate() {
-            if !is_complete && !queue.peek().is_some_and(|(_, key)| key.beats_spare()) {
+            if !is_complete && !queue.peek().is_some_and(|(_, key)| key.beats_spare(&self.nodes)) {
                 let all = self.shortlist(&ctx, group.len() - index, SpareNodes::Ranked);
                 queue = Queue::new(all.best, SpreadDomains::none());
                 is_complete = true;
@@ -299,19 +302,25 @@ impl SchedulerCache {
             if placed {
                 ctx.add_replica(key.node);
             }
-            let hot = self.nodes.hot().get(key.node as usize);
-            let again = hot.filter(|_| placed && ctx.still_fits(key.node, &self.nodes));
-            fitting -= u32::from(again.is_none());
-            queue.settle(leaf, again.map(|hot| ctx.key(key.node, hot)));
+            let fits_again = placed && ctx.still_fits(key.node, &self.nodes);
+            fitting -= u32::from(!fits_again);
+            queue.settle(leaf, fits_again.then(|| ctx.key(key.node, &self.nodes)));
         }
         None
     }
 
     /// Places one replica by scanning all nodes.
-    fn scan_and_place(&mut self, request: &Request, batch: BatchContext, fresh: &FreshNodes, decided: &mut Outcomes) {
+    fn scan_and_place(
+        &mut self,
+        request: &Request,
+        batch: BatchContext,
+        group: &SchedulingContext<'_>,
+        decided: &mut Outcomes,
+    ) {
         let mut ctx = self.prepare(request, batch.now);
         ctx.demand = batch.demand;
-        ctx.fresh = fresh.clone();
+        ctx.fresh = group.fresh.clone();
+        ctx.devices = group.devices.clone();
         let candidates = self.candidates(&ctx);
         let groups = self.groups(&ctx);
         let fitting = u32::try_from(candidates.len()).unwrap_or(u32::MAX);
@@ -379,7 +388,7 @@ impl SchedulerCache {
                 why: PlacementReason {
                     fitting,
                     others: ctx.count(node).all,
-                    rule: rule(ctx),
+                    rule: rule(ctx, self.nodes.capacity()),
                     data_on: None,
                 },
             }),
@@ -415,9 +424,10 @@ struct BatchContext {
     demand: Demand,
 }
 
-/// Sums the CPU and memory reservations of the requests.
+/// Sums the CPU and memory reservations of the requests that are not global.
 fn total_requested(requests: &[&Request]) -> (u64, u64) {
-    requests.iter().fold((0, 0), |(cpu, memory), request| {
+    let packed = requests.iter().filter(|request| !is_global(&request.spec));
+    packed.fold((0, 0), |(cpu, memory), request| {
         let reserved = request.spec.reserved();
         (cpu.saturating_add(reserved.0.0), memory.saturating_add(reserved.1.0))
     })
@@ -445,9 +455,10 @@ fn must_scan(ctx: &SchedulingContext<'_>, candidates: &[Candidate], groups: &Spr
         || (groups.is_strict() && mixed())
 }
 
-fn rule(ctx: &SchedulingContext<'_>) -> ScoringRule {
+fn rule(ctx: &SchedulingContext<'_>, capacity: Capacity) -> ScoringRule {
     match (ctx.scale.weighted, ctx.scale.strategy) {
-        (false, _) => ScoringRule::FewestReplicas,
+        (false, _) => ScoringRule::LeastLoaded,
+        (true, Strategy::Binpack) if capacity.nodes_with_devices > 0 => ScoringRule::BestPackedWithDevices,
         (true, Strategy::Binpack) => ScoringRule::BestPacked,
         (true, Strategy::Spread) => ScoringRule::Emptiest,
     }

@@ -22,6 +22,9 @@ use crate::{NodeIx, SchedulerCache};
 /// The target's load after a move must be this many thousandths below the source's load before it.
 const LOAD_MARGIN_PERMILLE: u32 = 100;
 
+/// That margin for a replica without reservations, in replicas of the default size. Nearly equal nodes then behave as equal ones.
+const LOAD_MARGIN_REPLICAS: f32 = 0.5;
+
 /// A node to move a replica to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RebalanceTarget {
@@ -95,7 +98,7 @@ impl SchedulerCache {
             return false;
         };
         match (ctx.scale.weighted, ctx.scale.strategy) {
-            (false, _) => there.replicas + 1 < home.replicas,
+            (false, _) => ctx.load_after(there, LOAD_MARGIN_REPLICAS) < home.load.score(ctx.reservation.estimate),
             (true, Strategy::Binpack) => false,
             (true, Strategy::Spread) => {
                 let margin = FULL / 1000 * LOAD_MARGIN_PERMILLE;

@@ -6,6 +6,16 @@ use std::net::IpAddr;
 use gantry_model::spec::{PortMode, PortSpec, Protocol, ServiceSpec};
 use gantry_model::{ByteSize, MilliCpu};
 
+use crate::load::Estimate;
+
+/// The generic resource that is counted in bytes.
+pub(crate) const DISK: &str = "disk";
+
+/// Whether a generic resource is scored as a [device](crate::devices). Every node reports disk space and PIDs.
+pub(crate) fn is_device(kind: &str) -> bool {
+    kind != DISK && kind != "pids"
+}
+
 /// Resources and ports of one replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Reservation {
@@ -15,6 +25,10 @@ pub(crate) struct Reservation {
     pub(crate) ports: Vec<HostPort>,
     /// Higher-priority replicas may preempt lower-priority ones.
     pub(crate) priority: i32,
+    /// Whether the replica belongs to a global service or job, and so runs on its node however the others are packed.
+    pub(crate) is_global: bool,
+    /// What the replica is expected to use. Nothing is reserved for it.
+    pub(crate) estimate: Estimate,
 }
 
 /// A host port. An address of `None` means all addresses.
@@ -37,6 +51,8 @@ impl Reservation {
             generic: generic.map(|(kind, value)| (kind.to_string(), value)).collect(),
             ports: host_ports(&spec.ports, numbered),
             priority: spec.placement.priority,
+            is_global: is_global(spec),
+            estimate: Estimate::of(spec),
         }
     }
 
@@ -45,10 +61,31 @@ impl Reservation {
         !self.generic.is_empty() || !self.ports.is_empty()
     }
 
+    /// Iterates over the kinds and counts of its devices.
+    pub(crate) fn devices(&self) -> impl Iterator<Item = (&str, u64)> {
+        let generic = self.generic.iter().map(|(kind, count)| (kind.as_str(), *count));
+        generic.filter(|(kind, count)| *count > 0 && is_device(kind))
+    }
+
     /// Whether it reserves CPU or memory.
     pub(crate) fn has_weight(&self) -> bool {
         self.cpu > MilliCpu::ZERO || self.memory > ByteSize::ZERO
     }
+
+    /// Whether it reserves anything that bin packing considers.
+    pub(crate) fn is_packable(&self) -> bool {
+        self.has_weight() || self.devices().next().is_some()
+    }
+
+    /// Whether both reserve the same resources and ports.
+    pub(crate) fn needs_same_as(&self, other: &Self) -> bool {
+        (self.cpu, self.memory, &self.generic, &self.ports) == (other.cpu, other.memory, &other.generic, &other.ports)
+    }
+}
+
+/// Whether the service has one replica on every eligible node.
+pub(crate) const fn is_global(spec: &ServiceSpec) -> bool {
+    spec.mode.slots().is_none()
 }
 
 impl HostPort {

@@ -12,6 +12,8 @@ use gantry_model::{ServiceId, Timestamp};
 use crate::affinity_term::{AffinityTerm, TermKind};
 use crate::context::score::{Candidate, FAILURE_WINDOW, FAILURES_MAX, ScoringParams};
 use crate::counts::{Counts, NodeCount};
+use crate::devices::DeviceScorer;
+use crate::nodes::IdleNode;
 use crate::packing::{Backlog, Demand};
 use crate::request::Request;
 use crate::reservation::Reservation;
@@ -38,16 +40,17 @@ pub(crate) struct SchedulingContext<'a> {
     /// No volumes, service affinity or avoided nodes apply, so only node affinity can separate tiers.
     pub(crate) is_plain: bool,
     pub(crate) demand: Demand,
+    pub(crate) devices: DeviceScorer,
     pub(crate) fresh: FreshNodes,
     /// Whether each node has the image, by node index.
     image_on: Arc<[bool]>,
     counts: Counts,
 }
 
-/// Number of extra empty nodes to search for one that already has the image.
+/// Number of extra idle nodes to search for one that already has the image.
 const IMAGE_LOCALITY_LOOKAHEAD: usize = 32;
 
-/// Empty nodes that may be brought into use. Both lists are sorted.
+/// Idle nodes that may be brought into use. Both lists are sorted.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FreshNodes {
     /// Nodes that the batch requires.
@@ -56,7 +59,7 @@ pub(crate) struct FreshNodes {
     pub(crate) ahead: Vec<NodeIx>,
 }
 
-/// How to treat empty nodes that are not needed. A filling cluster has thousands, and usually none is chosen.
+/// How to treat idle nodes that are not needed. A filling cluster has thousands, and usually none is chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SpareNodes {
     Ranked,
@@ -154,6 +157,7 @@ impl SchedulerCache {
             isolation: self.isolated.get(request.namespace.as_str()).cloned(),
             platform: image.map(|image| image.platform.clone()),
             scale: ScoringParams::new(spec.placement.strategy.unwrap_or(self.strategy), replicas, &reservation),
+            devices: self.device_demand.scorer_for(&reservation),
             reservation: Arc::new(reservation),
             failing: used.map_or_else(Vec::new, |used| used.failing(since, FAILURES_MAX)),
             avoid: numbers(&request.avoid),
@@ -183,7 +187,7 @@ impl SchedulerCache {
         ctx
     }
 
-    /// Selects the empty nodes that a group of `replicas` may bring into use.
+    /// Selects the idle nodes that a group of `replicas` may bring into use.
     pub(crate) fn fresh_for(&mut self, ctx: &SchedulingContext<'_>, replicas: usize) -> FreshNodes {
         let up_to = |nodes: u64| usize::try_from(nodes.saturating_sub(self.nodes.in_use())).unwrap_or(usize::MAX);
         let Demand { needed, ahead, .. } = ctx.demand;
@@ -194,14 +198,19 @@ impl SchedulerCache {
         }
         let class = self.classes.of(ctx.class_key(), &self.nodes);
         let ahead = replicas.min(all - needed);
-        let empty = self.nodes.empty().filter(|node| class.is_eligible(*node));
-        let mut empty: Vec<NodeIx> = empty
+        // The number of needed nodes follows from CPU and memory, so it is no reason to open a node whose devices are in demand.
+        let idle = self
+            .nodes
+            .idle()
+            .take_while(|idle| idle.devices_free == 0 || !ctx.devices.has_demand());
+        let mut idle: Vec<IdleNode> = idle
+            .filter(|idle| class.is_eligible(idle.node))
             .take(needed.saturating_add(ahead + IMAGE_LOCALITY_LOOKAHEAD))
             .collect();
-        empty.sort_by_key(|node| !ctx.has_image(*node));
-        let mut empty = empty.into_iter();
+        idle.sort_by_key(|idle| (idle.devices_free, idle.occupancy, !ctx.has_image(idle.node)));
+        let mut idle = idle.into_iter().map(|idle| idle.node);
         let [needed, ahead] = [needed, ahead].map(|count| {
-            let mut nodes: Vec<NodeIx> = empty.by_ref().take(count).collect();
+            let mut nodes: Vec<NodeIx> = idle.by_ref().take(count).collect();
             nodes.sort_unstable();
             nodes
         });
@@ -306,7 +315,7 @@ impl SchedulerCache {
         Some(Candidate {
             tier: ctx.tier(node, score),
             leaf,
-            key: ctx.key(node, self.nodes.hot().get(node as usize)?),
+            key: ctx.key(node, &self.nodes),
         })
     }
 
@@ -356,24 +365,30 @@ impl SchedulerCache {
         self.nodes
             .set_request_size((ctx.reservation.cpu, ctx.reservation.memory));
         let nodes = &self.nodes;
-        let fits = |node: &NodeIx| ctx.still_fits(*node, nodes) && ctx.passes_affinity(*node);
+        // For most requests the bitset of nodes that fit is the whole filter.
+        let is_filtered_by_size = ctx.is_plain
+            && !ctx.reservation.has_extended_resources()
+            && ctx.request.spec.placement.max_replicas_per_node == 0;
+        let is_packing_only = ctx.scale.packs() && ctx.is_plain && keys.is_empty() && !class.has_affinity_scores();
+        let skips_spare = spare == SpareNodes::Counted && is_packing_only && !ctx.reservation.has_extended_resources();
+        let skipped = |word| if skips_spare { !nodes.in_use_mask(word) } else { 0 };
+        let mut last_spare = None;
         let mut rank = |node: NodeIx| {
             found(Candidate {
                 tier: ctx.tier(node, class.affinity_score(node)),
                 leaf: topology.map_or(ROOT, |topology| topology.leaf(node)),
-                key: ctx.key(node, &nodes.hot()[node as usize]),
+                key: ctx.key_in_scan(node, nodes, &mut last_spare),
             });
         };
-        let is_packing_only = ctx.scale.packs() && ctx.is_plain && keys.is_empty() && !class.has_affinity_scores();
-        if spare == SpareNodes::Ranked || !is_packing_only || ctx.reservation.has_extended_resources() {
-            class.eligible().filter(fits).for_each(rank);
+        let fits = |node: &NodeIx| ctx.still_fits(*node, nodes) && ctx.passes_affinity(*node);
+        class
+            .eligible_among(|word| nodes.fits_mask(word) & !skipped(word))
+            .filter(|node| is_filtered_by_size || fits(node))
+            .for_each(&mut rank);
+        if !skips_spare {
             return 0;
         }
-        class
-            .eligible_among(|word| nodes.fits_mask(word) & nodes.in_use_mask(word))
-            .filter(fits)
-            .for_each(&mut rank);
-        let mut unranked = class.count_among(|word| nodes.fits_mask(word) & !nodes.in_use_mask(word));
+        let mut unranked = class.count_among(|word| nodes.fits_mask(word) & skipped(word));
         for node in ctx.fresh.needed.iter().chain(&ctx.fresh.ahead).copied().filter(fits) {
             unranked -= 1;
             rank(node);

@@ -2,8 +2,10 @@
 //!
 //! The criteria, in order: the service has not been failing on the node; the node has not just rejected this slot; the
 //! node has the slot's volumes; the highest affinity score; an even topology spread; the fewest replicas of the
-//! service, in steps of a tenth of its size; the least allocated or best-packed node, depending on the strategy; the
-//! fewest replicas overall; the lowest ID. [`crate::packing`] defines the packing cost.
+//! service, in steps of a tenth of its size; the least allocated or best-packed node, depending on the strategy, or the
+//! lowest [load](crate::load) if nothing is reserved; the fewest replicas overall; the lowest ID.
+//!
+//! The best-packed node is the one with the lowest [`PackingRank`], and then the lowest [cost](crate::packing).
 
 use gantry_model::spec::Strategy;
 use gantry_model::{DurationMs, NodeId};
@@ -11,7 +13,10 @@ use gantry_model::{DurationMs, NodeId};
 use crate::NodeIx;
 use crate::context::SchedulingContext;
 use crate::counts::NodeCount;
-use crate::node_usage::HotFields;
+use crate::devices::DeviceImpact;
+use crate::load::Estimate;
+use crate::node_usage::{HotFields, Occupancy};
+use crate::nodes::Nodes;
 use crate::packing::AHEAD_COST;
 use crate::reservation::Reservation;
 use crate::topology::DomainIx;
@@ -36,11 +41,35 @@ pub(crate) const FULL: u32 = 1 << 20;
 /// A packing cost of 1 on that scale. The difference between an empty and a full node equals a cost of 0.01.
 const COST_SCALE: f64 = 100.0 * FULL as f64;
 
-/// Costs are clamped to plus or minus this value, so that they stay below [`SPARE_NODE_PENALTY`].
+/// Costs are clamped to plus or minus this value, so that they fit in 32 bits.
 const COST_MAX: f64 = 4.0;
 
-/// Penalty for an empty node that is not needed.
-const SPARE_NODE_PENALTY: u32 = 1 << 30;
+/// Node sizes are compared by the exponent and this many bits of the mantissa, because equal machines report slightly different sizes.
+const SIZE_PRECISION_BITS: u32 = 3;
+
+/// The criteria of bin packing that outweigh any cost. Lower is better. In order:
+///
+/// 1. The node has no free devices that the replica does not need.
+/// 2. The replica [strands](crate::devices) the fewest devices.
+/// 3. The node is not spare, which means idle and not needed.
+/// 4. The node has the fewest free devices, which leaves large sets of them for large replicas.
+/// 5. If the node is spare, it is not empty.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct PackingRank(u32);
+
+impl PackingRank {
+    /// `spare` is the occupancy of a spare node.
+    #[inline]
+    fn new(impact: DeviceImpact, spare: Option<Occupancy>, devices_free: u16) -> Self {
+        Self(
+            u32::from(impact.has_unwanted) << 26
+                | u32::from(impact.stranded) << 18
+                | u32::from(spare.is_some()) << 17
+                | u32::from(devices_free) << 1
+                | u32::from(spare == Some(Occupancy::Empty)),
+        )
+    }
+}
 
 /// The coarse part of a node's score, shared by many nodes. Lower is better. Constant while a service's replicas are
 /// placed.
@@ -51,17 +80,30 @@ pub(crate) type Tier = u64;
 pub(crate) struct NodeKey {
     /// Replicas of the service, in steps: this revision in the upper 32 bits, all revisions in the lower.
     pub(crate) level: u64,
-    packing: u32,
+    rank: PackingRank,
+    cost: u32,
     pub(crate) replicas: u32,
     id: NodeId,
     pub(crate) node: NodeIx,
 }
 
 impl NodeKey {
-    /// Whether the node outranks every unneeded empty node of its tier and domain.
-    pub(crate) const fn beats_spare(self) -> bool {
-        self.level == 0 && self.packing < SPARE_NODE_PENALTY
+    /// Whether the node outranks every spare node of its tier and domain, for a replica without devices.
+    pub(crate) fn beats_spare(self, nodes: &Nodes) -> bool {
+        let least_impact = DeviceImpact {
+            has_unwanted: nodes.idle().next().is_some_and(|first| first.devices_free > 0),
+            stranded: 0,
+        };
+        self.level == 0 && self.rank < PackingRank::new(least_impact, Some(Occupancy::Unreserved), 0)
     }
+}
+
+/// The packing cost of a spare node. A cluster has many of the same size.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SpareCost {
+    /// Free millicores and bytes, and whether the node has the image.
+    inputs: (u64, u64, bool),
+    cost: u32,
 }
 
 /// A feasible node with its score.
@@ -78,14 +120,17 @@ pub(crate) struct ScoringParams {
     pub(crate) strategy: Strategy,
     /// Replicas of the service on one node that count as one step.
     pub(crate) share: u32,
-    /// Whether the service reserves CPU or memory.
+    /// Whether the service reserves anything that its strategy scores.
     pub(crate) weighted: bool,
 }
 
 impl ScoringParams {
     /// `replicas` is the service's desired replica count.
     pub(crate) fn new(strategy: Strategy, replicas: u32, reservation: &Reservation) -> Self {
-        let weighted = reservation.has_weight();
+        let weighted = match strategy {
+            Strategy::Binpack => reservation.is_packable(),
+            Strategy::Spread => reservation.has_weight(),
+        };
         let packed = weighted && strategy == Strategy::Binpack;
         Self {
             strategy,
@@ -110,37 +155,106 @@ impl ScoringParams {
 
 impl SchedulingContext<'_> {
     /// Ranks a node within its tier and domain.
-    #[inline]
-    pub(crate) fn key(&self, node: NodeIx, hot: &HotFields) -> NodeKey {
+    pub(crate) fn key(&self, node: NodeIx, nodes: &Nodes) -> NodeKey {
+        self.key_in_scan(node, nodes, &mut None)
+    }
+
+    /// Like [`Self::key`], but reuses the cost of the scan's previous spare node.
+    #[inline(always)]
+    pub(crate) fn key_in_scan(&self, node: NodeIx, nodes: &Nodes, last_spare: &mut Option<SpareCost>) -> NodeKey {
+        let hot = &nodes.hot()[node as usize];
         let has_image = self.has_image(node);
-        let (packing, pull_penalty) = match (self.scale.weighted, self.scale.strategy) {
-            (false, _) if has_image => (0, 0),
-            (false, _) => (0, IMAGE_BONUS_REPLICAS),
-            (true, Strategy::Spread) => (utilization(hot, &self.reservation), 0),
-            (true, Strategy::Binpack) => (self.packing(node, hot, has_image), 0),
+        let pull_penalty = if has_image || self.scale.weighted {
+            0
+        } else {
+            IMAGE_BONUS_REPLICAS
+        };
+        let (rank, cost) = match (self.scale.weighted, self.scale.strategy) {
+            (false, _) => (PackingRank::default(), self.load_after(hot, pull_penalty as f32)),
+            (true, Strategy::Spread) => (PackingRank::default(), utilization(hot, &self.reservation)),
+            (true, Strategy::Binpack) => self.packing(node, nodes, has_image, last_spare),
         };
         NodeKey {
             level: self.scale.level(self.count(node)),
-            packing,
+            rank,
+            cost,
             replicas: hot.replicas.saturating_add(pull_penalty),
             id: NodeId(hot.id),
             node,
         }
     }
 
-    fn packing(&self, node: NodeIx, hot: &HotFields, has_image: bool) -> u32 {
+    /// Scores the node's load with this replica and a penalty, in replicas of the default size.
+    #[inline]
+    pub(crate) fn load_after(&self, hot: &HotFields, penalty: f32) -> u32 {
+        let estimate = self.reservation.estimate;
+        hot.load
+            .with(1.0, estimate)
+            .with(penalty, Estimate::default())
+            .score(estimate)
+    }
+
+    /// Returns the node's rank and cost for bin packing.
+    #[inline]
+    fn packing(
+        &self,
+        node: NodeIx,
+        nodes: &Nodes,
+        has_image: bool,
+        last_spare: &mut Option<SpareCost>,
+    ) -> (PackingRank, u32) {
+        let hot = &nodes.hot()[node as usize];
+        let is_idle = hot.occupancy != Occupancy::InUse;
+        let is_ahead = is_idle && self.fresh.ahead.binary_search(&node).is_ok();
+        let is_spare = is_idle && !is_ahead && self.fresh.needed.binary_search(&node).is_err();
+        let rank = PackingRank::new(
+            self.device_impact(node, nodes),
+            is_spare.then_some(hot.occupancy),
+            hot.devices_free,
+        );
+        if !is_spare {
+            return (
+                rank,
+                self.packing_cost(hot, has_image, if is_ahead { AHEAD_COST } else { 0.0 }),
+            );
+        }
+        if hot.devices_free > 0 {
+            // The largest node often has the lowest cost, but may be the only one that fits a large replica with devices.
+            return (rank, coarse_size(hot) << 1 | u32::from(!has_image));
+        }
+        let inputs = (hot.cpu_free, hot.memory_free, has_image);
+        let cost = match *last_spare {
+            Some(last) if last.inputs == inputs => last.cost,
+            Some(_) | None => self.packing_cost(hot, has_image, 0.0),
+        };
+        *last_spare = Some(SpareCost { inputs, cost });
+        (rank, cost)
+    }
+
+    #[inline]
+    fn packing_cost(&self, hot: &HotFields, has_image: bool, opening_cost: f64) -> u32 {
         let bonus = if has_image {
             FULL * IMAGE_BONUS_PERMILLE / 1000
         } else {
             0
         };
-        let full = (utilization(hot, &self.reservation) + bonus).min(FULL);
-        let is_among = |nodes: &[NodeIx]| hot.replicas == 0 && nodes.binary_search(&node).is_ok();
-        let is_ahead = is_among(&self.fresh.ahead);
-        let is_spare = hot.replicas == 0 && !is_ahead && !is_among(&self.fresh.needed);
-        let cost = self.demand.cost(hot, &self.reservation) + if is_ahead { AHEAD_COST } else { 0.0 };
+        let full = (fullness(hot, &self.reservation) + bonus).min(FULL);
+        let cost = self.demand.cost(hot, &self.reservation) + opening_cost;
         let cost = (cost.clamp(-COST_MAX, COST_MAX) + COST_MAX) * COST_SCALE;
-        u32::from(is_spare) * SPARE_NODE_PENALTY + cost as u32 + (FULL - full)
+        cost as u32 + (FULL - full)
+    }
+
+    #[inline]
+    fn device_impact(&self, node: NodeIx, nodes: &Nodes) -> DeviceImpact {
+        let hot = &nodes.hot()[node as usize];
+        if hot.devices_free > 0
+            && let Some(used) = nodes.get(node)
+        {
+            return self
+                .devices
+                .impact(&used.devices, (hot.cpu_free as f64, hot.memory_free as f64));
+        }
+        DeviceImpact::default()
     }
 
     /// Returns the node's tier, which takes precedence over topology spread.
@@ -178,7 +292,21 @@ const PLAIN_TIER: Tier = 1 << 61 | AFFINITY_ZERO;
 
 /// Returns the node's utilization after placement: the mean of CPU and memory.
 pub(crate) fn utilization(hot: &HotFields, reservation: &Reservation) -> u32 {
-    let cpu = (hot.cpu_allocated + reservation.cpu.0) as f64 * hot.cpu_scale;
-    let memory = (hot.memory_allocated + reservation.memory.0) as f64 * hot.memory_scale;
+    let cpu = (hot.cpu_allocated + reservation.cpu.0) as f64 / (hot.cpu_allocated + hot.cpu_free).max(1) as f64;
+    let memory =
+        (hot.memory_allocated + reservation.memory.0) as f64 / (hot.memory_allocated + hot.memory_free).max(1) as f64;
     ((cpu + memory) * 0.5 * f64::from(FULL)) as u32
+}
+
+/// Like [`utilization`], for the part of the node that global replicas leave.
+#[inline]
+fn fullness(hot: &HotFields, reservation: &Reservation) -> u32 {
+    let cpu_left = (hot.cpu_free as f64 - reservation.cpu.0 as f64) * hot.cpu_scale;
+    let memory_left = (hot.memory_free as f64 - reservation.memory.0 as f64) * hot.memory_scale;
+    (((1.0 - (cpu_left + memory_left) * 0.5) * f64::from(FULL)) as u32).min(FULL)
+}
+
+/// Returns a number that grows with the product of the node's free CPU and memory.
+fn coarse_size(hot: &HotFields) -> u32 {
+    (hot.cpu_free as f32 * hot.memory_free as f32).to_bits() >> (f32::MANTISSA_DIGITS - 1 - SIZE_PRECISION_BITS)
 }

@@ -2,6 +2,7 @@
 
 mod cache;
 mod filters;
+mod packing;
 mod pods;
 mod preemption;
 mod properties;

@@ -53,6 +53,7 @@ fn any_spec() -> impl proptest::strategy::Strategy<Value = ServiceSpec> {
                     value: 1,
                 }),
             1 => spec.placement.tolerations.push(Toleration::default()),
+            2 => spec.template.containers[0].resources.memory_limit = Some(ByteSize::mib(600)),
             _ => {}
         }
         spec.template.containers[0].resources.cpu_reservation = MilliCpu(halves * 500);

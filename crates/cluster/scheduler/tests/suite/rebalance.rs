@@ -134,6 +134,17 @@ fn only_aggressive_mode_considers_affinity_and_load() {
 }
 
 #[test]
+fn unreserved_replica_moves_only_to_a_clearly_larger_node() {
+    for (cores, expected) in [(1, None), (5, None), (32, Some(2))] {
+        let mut other = node(2);
+        other.facts.cpu = MilliCpu::cores(cores);
+        other.facts.memory = ByteSize::mib(cores << 10);
+        let found = target(&state(vec![node(1), other], &spec(), &[1]), Rebalance::Aggressive);
+        assert_eq!(found.map(|(node, _)| node), expected, "{cores} cores");
+    }
+}
+
+#[test]
 fn skips_services_with_service_affinity() {
     let mut wants = spec();
     wants.placement.service_affinity = vec![ServiceAffinity {

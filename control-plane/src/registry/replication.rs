@@ -175,7 +175,10 @@ fn retained(state: &State) -> BTreeMap<Digest, String> {
         let indexes = member.into_iter().flat_map(|member| state.indexes_with(member));
         let indexes = indexes.filter(|index| index.removing_since.is_none());
         for index in indexes.filter_map(|index| index.digest.parse::<Digest>().ok()) {
-            retained.entry(index).or_insert_with(|| root.clone());
+            // Any node can report any content as an index of this image, which the others would then have to store.
+            if state.has_pinned_reference(index) {
+                retained.entry(index).or_insert_with(|| root.clone());
+            }
         }
     }
     retained
@@ -333,12 +336,13 @@ async fn remove(agent: &mut NodeAgentClient<AgentChannel>, image: String) -> Res
 #[cfg(test)]
 mod tests {
     use super::*;
-    use gantry_model::ByteSize;
     use gantry_model::net::Ipv4Net;
     use gantry_model::object::{
-        Availability, ImageRecord, ManifestKind, ManifestMetadata, NodeFacts, RepositoryManifest, TagRecord,
-        UploadedBlob,
+        Availability, ImageRecord, ManifestKind, ManifestMetadata, NodeFacts, RepositoryManifest, RevisionRecord,
+        TagRecord, UploadedBlob,
     };
+    use gantry_model::spec::{ContainerSpec, ServiceSpec};
+    use gantry_model::{ByteSize, ServiceId};
     use gantry_state::{Object, RegistryObject};
 
     /// Plans with a clock that has always been right.
@@ -512,5 +516,41 @@ mod tests {
         let state = state(objects);
         assert_eq!(plan(&state, NOW).ops, []);
         assert_eq!(plan(&state, NOW.after(UPLOAD_RETENTION)).ops.len(), 2);
+    }
+
+    #[test]
+    fn an_index_that_only_a_node_has_named_is_not_replicated() {
+        let container = ContainerSpec {
+            image: format!("web@{}", digest(2)),
+            image_digest: Some(digest(1).to_string()),
+            ..ContainerSpec::default()
+        };
+        let revision = RevisionRecord {
+            service: ServiceId(1),
+            number: 1,
+            spec: Arc::new(ServiceSpec {
+                template: container.into(),
+                ..ServiceSpec::default()
+            }),
+            created_at: NOW,
+            cause: "apply".to_string(),
+        };
+        let index = ManifestMetadata {
+            kind: ManifestKind::Index,
+            manifests: vec![digest(1)],
+            ..ManifestMetadata::default()
+        };
+        let mut objects = nodes(2);
+        objects.extend([
+            Object::Revision(revision),
+            image(1, &[1, 2], &[1, 2], ManifestMetadata::default()),
+            image(2, &[2], &[2], index.clone()),
+            image(3, &[2], &[2], index),
+        ]);
+        let expected = [
+            ReplicationAction::Pin(NodeId(1), digest(2)),
+            ReplicationAction::Unpin(NodeId(2), digest(3)),
+        ];
+        assert_eq!(plan(&state(objects), NOW).actions, expected);
     }
 }

@@ -75,6 +75,8 @@ pub(crate) struct Indexes {
     pub(crate) service_images: Counts,
     /// Number of containers of revisions and releases that reference each image digest.
     pub(crate) revision_images: Counts,
+    /// Number of references in services, revisions and releases that end in each digest.
+    pub(crate) pinned_references: OrdMap<Digest, u64>,
     pub(crate) image_usage: ImageUsage,
     /// The manifests that reference each digest.
     referenced_by: OrdSet<(Digest, ReferenceKind, Digest)>,
@@ -119,12 +121,14 @@ impl Indexes {
                     set(&mut self.volume_users, (volume, service.id), is_present);
                 }
                 count_images(&mut self.service_images, &service.spec, is_present);
+                count_pinned_references(&mut self.pinned_references, &service.spec, is_present);
                 if let Some(index) = self.adoption_index(service) {
                     set(index, (service.namespace.clone(), service.id), is_present);
                 }
             }
             Object::Revision(revision) => {
                 count_images(&mut self.revision_images, &revision.spec, is_present);
+                count_pinned_references(&mut self.pinned_references, &revision.spec, is_present);
                 if let Some(entry) = generated_names::entry(revision) {
                     set(&mut self.name_stems, entry, is_present);
                 }
@@ -139,6 +143,7 @@ impl Indexes {
             Object::Release(release) => {
                 for (_, spec) in release.specs() {
                     count_images(&mut self.revision_images, spec, is_present);
+                    count_pinned_references(&mut self.pinned_references, spec, is_present);
                 }
             }
             Object::Node(node) => {
@@ -394,6 +399,16 @@ fn networks(object: Option<&Object>) -> impl Iterator<Item = (&String, ServiceId
 fn count_images(counts: &mut Counts, spec: &ServiceSpec, is_present: bool) {
     for digest in spec.containers().flat_map(|container| container.image_digests()) {
         count(counts, digest, is_present);
+    }
+}
+
+fn count_pinned_references(counts: &mut OrdMap<Digest, u64>, spec: &ServiceSpec, is_present: bool) {
+    for (reference, _) in spec.images() {
+        if let Some((_, pinned)) = reference.split_once('@')
+            && let Ok(digest) = pinned.parse::<Digest>()
+        {
+            count(counts, &digest, is_present);
+        }
     }
 }
 

@@ -29,6 +29,12 @@ impl State {
         self.indexes.revision_images.keys()
     }
 
+    /// Returns whether a service, a revision or a release names this manifest as `NAME@DIGEST`.
+    #[must_use]
+    pub fn has_pinned_reference(&self, digest: Digest) -> bool {
+        self.indexes.pinned_references.contains_key(&digest)
+    }
+
     /// Images and artifacts that have this blob as their configuration or a layer.
     pub fn images_with_blob(&self, blob: Digest) -> impl Iterator<Item = &ImageRecord> {
         self.referencing(blob, ReferenceKind::Blob)

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::hash::Hasher;
+use std::sync::OnceLock;
 
 use fnv::FnvHasher;
 use gantry_model::object::{ImageRecord, Node, NodeStatus};
@@ -9,19 +10,21 @@ use gantry_model::{Digest, ImageReference, NodeId, Timestamp};
 use gantry_registry_server::{Referrer, Repository};
 use gantry_state::State;
 
-/// Maximum nesting depth of image indexes.
-const INDEX_DEPTH_MAX: usize = 4;
-
 /// A view of one repository in one state.
-#[derive(Clone, Copy)]
 pub(super) struct Contents<'a> {
     state: &'a State,
     repository: &'a Repository,
+    /// All manifests of the repository, once a query has needed more than its tags.
+    manifests: OnceLock<BTreeSet<Digest>>,
 }
 
 impl<'a> Contents<'a> {
     pub(super) const fn of(state: &'a State, repository: &'a Repository) -> Self {
-        Self { state, repository }
+        Self {
+            state,
+            repository,
+            manifests: OnceLock::new(),
+        }
     }
 
     /// Returns the sorted tags, or `None` if the repository does not exist.
@@ -50,26 +53,24 @@ impl<'a> Contents<'a> {
     /// Returns whether the manifest is tagged in the repository, was pushed to it by digest, or is listed by one of its
     /// indexes.
     fn has(&self, digest: Digest) -> bool {
-        // A set for each level, because nested indexes can list a manifest in a huge number of ways.
-        let mut level = BTreeSet::from([digest]);
-        for _ in 0..=INDEX_DEPTH_MAX {
-            if level.iter().any(|member| self.has_directly(*member)) {
-                return true;
-            }
-            level = level
-                .into_iter()
-                .flat_map(|member| self.state.indexes_with(member))
-                .filter_map(|index| index.digest.parse::<Digest>().ok())
-                .collect();
+        if let Some(manifests) = self.manifests.get() {
+            return manifests.contains(&digest);
         }
-        false
-    }
-
-    /// Returns whether the manifest is tagged in the repository, or was pushed to it by digest.
-    fn has_directly(&self, digest: Digest) -> bool {
         let text = digest.to_string();
         let mut tags = self.state.tags_of(&self.repository.name);
-        tags.any(|tag| tag.digest == text) || self.state.registry_manifest(&self.repository.name, digest).is_some()
+        tags.any(|tag| tag.digest == text)
+            || self.state.registry_manifest(&self.repository.name, digest).is_some()
+            || self.manifests.get_or_init(|| self.list_manifests()).contains(&digest)
+    }
+
+    fn list_manifests(&self) -> BTreeSet<Digest> {
+        let name = &self.repository.name;
+        let mut roots: Vec<String> = self.state.tags_of(name).map(|tag| tag.digest.clone()).collect();
+        let pushed = self.state.registry_manifests().filter(|link| link.repository == *name);
+        roots.extend(pushed.map(|link| link.digest.to_string()));
+        let mut manifests = self.state.members_of(&roots);
+        manifests.extend(roots.iter().filter_map(|root| root.parse::<Digest>().ok()));
+        manifests
     }
 
     /// Returns the size of a blob that was uploaded to the repository or is referenced by one of its manifests.
@@ -167,4 +168,57 @@ fn weight(key: &str, node: NodeId) -> u64 {
     let hash = hasher.finish();
     let mixed = (hash ^ hash >> 33).wrapping_mul(0xff51_afd7_ed55_8ccd);
     mixed ^ mixed >> 33
+}
+
+#[cfg(test)]
+mod tests {
+    use gantry_model::ByteSize;
+    use gantry_model::object::{ManifestMetadata, TagRecord};
+    use gantry_state::{Object, Op, Transaction};
+
+    use super::*;
+
+    fn digest(number: u8) -> Digest {
+        Digest::from_bytes([number; 32])
+    }
+
+    fn index(number: u8, members: impl IntoIterator<Item = u8>) -> Op {
+        Op::put(Object::from(ImageRecord {
+            digest: digest(number).to_string(),
+            config_digest: String::new(),
+            size: ByteSize(1),
+            platform: String::new(),
+            created_at: None,
+            nodes: [NodeId(1)].into(),
+            pinned_on: BTreeSet::new(),
+            removing_since: None,
+            manifest: ManifestMetadata {
+                manifests: members.into_iter().map(digest).collect(),
+                subject: Some(digest(203)),
+                ..ManifestMetadata::default()
+            },
+        }))
+    }
+
+    /// A search upwards from each referrer would take 100⁵ steps.
+    #[test]
+    fn indexes_that_list_each_other_do_not_stall_a_query() {
+        let repository = Repository {
+            name: "docker.io/library/web".to_string(),
+            familiar: "web".to_string(),
+            requested: "web".to_string(),
+        };
+        let tag = TagRecord {
+            reference: format!("{}:1", repository.name),
+            digest: digest(201).to_string(),
+            updated_at: Timestamp(1),
+        };
+        let mut ops = vec![index(201, [202]), index(202, [201]), Op::put(Object::Tag(tag))];
+        ops.extend((0..100).map(|number| index(number, 0..100)));
+        let mut state = State::default();
+        state.apply(1, 1, &Transaction::new(Timestamp(1), ops));
+        let referrers = Contents::of(&state, &repository).referrers(digest(203));
+        let found: Vec<Digest> = referrers.iter().map(|referrer| referrer.digest).collect();
+        assert_eq!(found, [digest(201), digest(202)]);
+    }
 }

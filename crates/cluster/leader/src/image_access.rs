@@ -21,16 +21,11 @@
 //! - A node asks for the image. It [may fetch](may_fetch) it if it runs a replica of that service, but not if it only runs `blog`, unless
 //!   it builds images.
 
-use std::collections::BTreeSet;
-
 use gantry_model::object::{Availability, Node, NodeCondition, NodeStatus, Release, Service, TagRecord};
 use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};
 use gantry_model::spec::{ProjectMount, ServiceSpec};
 use gantry_model::{ApiError, Digest, ImageReference, Name, NodeId, REGISTRY_DEFAULT};
 use gantry_state::{Op, State, Transaction};
-
-/// Maximum nesting depth of image indexes, as in the built-in registry.
-const INDEX_DEPTH_MAX: usize = 4;
 
 /// Returns the tag that an image gets when `namespace` pulls it with credentials, such as `gantry.local/shop/host_5000/web:v1`. There is
 /// none for a pinned image, or if that name would be invalid.
@@ -134,30 +129,25 @@ fn is_visible(name: &str, namespace: Option<&Name>) -> bool {
 
 /// Returns whether the image, or an index that lists it, is in a shared repository or in one of `namespace`.
 fn is_named(state: &State, namespace: Option<&Name>, digest: &str) -> bool {
-    let digests = with_indexes(state, digest);
-    let is_tagged = state
-        .tags()
-        .any(|tag| digests.contains(&tag.digest) && is_visible(&tag.reference, namespace));
+    let tags = state.tags().filter(|tag| is_visible(&tag.reference, namespace));
     // A manifest that was pushed by its digest is in a repository without having a tag.
-    is_tagged
-        || state
-            .registry_manifests()
-            .any(|link| is_visible(&link.repository, namespace) && digests.contains(&link.digest.to_string()))
+    let links = state
+        .registry_manifests()
+        .filter(|link| is_visible(&link.repository, namespace));
+    includes(state, tags.map(|tag| &tag.digest), digest)
+        || includes(state, links.map(|link| link.digest.to_string()), digest)
 }
 
-/// Returns the digest, and those of the indexes that list it directly or indirectly.
-fn with_indexes(state: &State, digest: &str) -> BTreeSet<String> {
-    let mut digests = BTreeSet::from([digest.to_string()]);
-    for _ in 0..INDEX_DEPTH_MAX {
-        let indexes: Vec<String> = digests
-            .iter()
-            .filter_map(|digest| digest.parse::<Digest>().ok())
-            .flat_map(|member| state.indexes_with(member))
-            .map(|index| index.digest.clone())
-            .collect();
-        digests.extend(indexes);
+/// Returns whether the digest is one of `roots`, or an index among them lists it directly or indirectly.
+fn includes<T: AsRef<str>>(state: &State, roots: impl IntoIterator<Item = T>, digest: &str) -> bool {
+    let roots: Vec<T> = roots.into_iter().collect();
+    if roots.iter().any(|root| root.as_ref() == digest) {
+        return true;
     }
-    digests
+    let Ok(member) = digest.parse::<Digest>() else {
+        return false;
+    };
+    state.indexes_with(member).next().is_some() && state.members_of(roots).contains(&member)
 }
 
 /// Checks that the services of a transaction use only images that are available to their namespaces.
@@ -249,10 +239,7 @@ pub(crate) fn best_builder<'a>(nodes: impl Iterator<Item = &'a Node>) -> Option<
 /// builds for a namespace that may use it.
 #[must_use]
 pub fn may_fetch(state: &State, node: NodeId, digest: &str) -> bool {
-    let requested = RequestedImage {
-        digest,
-        with_indexes: with_indexes(state, digest),
-    };
+    let requested = RequestedImage { digest };
     requested.is_needed_by_replica(state, node)
         || is_named(state, None, digest)
         || requested.is_needed_for_move(state, node)
@@ -260,11 +247,9 @@ pub fn may_fetch(state: &State, node: NodeId, digest: &str) -> bool {
         || may_build_with(state, node, digest)
 }
 
-/// An image that a node asks for.
+/// An image that a node asks for. A spec can name an index, of which the node fetches the image for its platform.
 struct RequestedImage<'a> {
     digest: &'a str,
-    /// The digest and those of its indexes. A spec can name an index, of which the node fetches the image for its platform.
-    with_indexes: BTreeSet<String>,
 }
 
 impl RequestedImage<'_> {
@@ -273,7 +258,7 @@ impl RequestedImage<'_> {
         for replica in state.replicas_on(node) {
             if state
                 .extended_spec(replica)
-                .is_some_and(|spec| self.is_needed_by(&spec))
+                .is_some_and(|spec| self.is_needed_by(state, &spec))
             {
                 return true;
             }
@@ -281,12 +266,9 @@ impl RequestedImage<'_> {
         false
     }
 
-    fn is_needed_by(&self, spec: &ServiceSpec) -> bool {
-        let is_used = spec
-            .containers()
-            .flat_map(|container| container.image_digests())
-            .any(|used| self.with_indexes.contains(used));
-        is_used || spec.images().any(|(image, _)| self.is_pinned_by(image))
+    fn is_needed_by(&self, state: &State, spec: &ServiceSpec) -> bool {
+        let used = spec.containers().flat_map(|container| container.image_digests());
+        includes(state, used, self.digest) || spec.images().any(|(image, _)| self.is_pinned_by(image))
     }
 
     /// Returns whether the move of a volume has instructed the node to fetch the image ahead of the replica that will need it.
@@ -295,7 +277,7 @@ impl RequestedImage<'_> {
             .move_assignments(node)
             .into_iter()
             .flat_map(|assignment| assignment.images)
-            .any(|(used, image)| self.with_indexes.contains(&used) || self.is_pinned_by(&image))
+            .any(|(used, image)| includes(state, [used], self.digest) || self.is_pinned_by(&image))
     }
 
     /// Returns whether the node has been asked to prepare the image for a replica that is expected there.
@@ -303,7 +285,7 @@ impl RequestedImage<'_> {
         state
             .images_to_prepare(node)
             .iter()
-            .any(|request| self.with_indexes.contains(&request.digest) || self.is_pinned_by(&request.image))
+            .any(|request| includes(state, [&request.digest], self.digest) || self.is_pinned_by(&request.image))
     }
 
     /// Returns whether a reference ends in the digest. The agent checks the image of such a reference against the index that it names.

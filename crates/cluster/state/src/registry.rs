@@ -1,10 +1,15 @@
 //! State queries for the built-in registry.
 
+use std::collections::BTreeSet;
+
 use gantry_model::object::{ImageRecord, RegistryToken, RepositoryManifest, TagRecord, UploadedBlob};
 use gantry_model::{Digest, TokenId};
 
 use crate::index::ReferenceKind;
 use crate::{Key, Object, RegistryKey, RegistryObject, State, Table};
+
+/// Maximum nesting depth of image indexes.
+const INDEX_DEPTH_MAX: usize = 4;
 
 impl State {
     /// The tags of a repository (normalised, without a tag), in order.
@@ -43,6 +48,26 @@ impl State {
     /// Indexes that list a manifest.
     pub fn indexes_with(&self, manifest: Digest) -> impl Iterator<Item = &ImageRecord> {
         self.referencing(manifest, ReferenceKind::Child)
+    }
+
+    /// Returns the manifests that the indexes among `roots` list, directly or indirectly.
+    ///
+    /// Use this instead of following [`Self::indexes_with`] upwards: any node can report thousands of indexes that list an image and each
+    /// other, and a search from the roots never visits them.
+    #[must_use]
+    pub fn members_of(&self, roots: impl IntoIterator<Item = impl AsRef<str>>) -> BTreeSet<Digest> {
+        let mut members = BTreeSet::new();
+        let mut level: Vec<&ImageRecord> = roots.into_iter().filter_map(|root| self.image(root.as_ref())).collect();
+        for _ in 0..INDEX_DEPTH_MAX {
+            for index in std::mem::take(&mut level) {
+                for member in &index.manifest.manifests {
+                    if members.insert(*member) {
+                        level.extend(self.image(&member.to_string()));
+                    }
+                }
+            }
+        }
+        members
     }
 
     /// Manifests whose `subject` is this manifest.

@@ -183,7 +183,8 @@ fn fields(mut encoded: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
             1 => Some(8),
             2 => varint(&mut encoded).and_then(|length| usize::try_from(length).ok()),
             5 => Some(4),
-            // Groups, which the decoder skips if their number is unknown.
+            // The start and end of a group. The decoder skips an unknown group, and continues after it.
+            3 | 4 => Some(0),
             _ => None,
         };
         let (content, rest) = length

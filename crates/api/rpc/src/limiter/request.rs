@@ -16,7 +16,7 @@ use hyper::{Version, header};
 
 use super::refusal::Refusal;
 use super::route::Input;
-use super::{Connection, Reservation, Share, Ticket};
+use super::{Class, Connection, Reservation, Share, Ticket};
 use crate::ledger::lock;
 use crate::limits::{
     READ_TIMEOUT, SMALL_STREAM_WINDOW_BYTES, STREAM_READ_TIMEOUT, WINDOWS_PER_CONNECTION, transfer_time,
@@ -181,7 +181,7 @@ impl Reader {
         within(timeout + transfer_time(length), reading).await?;
         // Two bytes can decode to a structure of a thousand.
         if let Some(method) = self.ticket.route.method
-            && !self.ticket.share.account().class.is_reserved()
+            && !matches!(self.ticket.share.account().class, Class::Admin | Class::Server)
         {
             self.admit(length, method.structure_bytes(&buffer[HEADER_BYTES..]))?;
         }

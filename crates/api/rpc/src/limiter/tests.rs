@@ -221,6 +221,25 @@ async fn a_message_counts_with_its_decoded_size() {
 }
 
 #[tokio::test]
+async fn a_message_of_a_node_counts_with_its_decoded_size() {
+    const EMPTY_IMAGE: [u8; 2] = [(1 << 3) | 2, 0];
+    const UNKNOWN_GROUP: [u8; 2] = [(15 << 3) | 3, (15 << 3) | 4];
+    let mut listener = Listener::new();
+    listener.caller.peer = Some(Peer {
+        role: Role::Agent,
+        id: "known".to_string(),
+        not_before: Timestamp(0),
+        not_after: Timestamp(1),
+    });
+    for (images, expected) in [(20_000, Code::Ok), (600_000, Code::InvalidArgument)] {
+        let message = [UNKNOWN_GROUP.to_vec(), EMPTY_IMAGE.repeat(images)].concat();
+        let body = Body::from([header(message.len()), message].concat());
+        let line = "GRPC /gantry.internal.v1.Session/RecordImages";
+        assert_eq!(listener.code(line, body).await, expected, "{images} images");
+    }
+}
+
+#[tokio::test]
 async fn unread_responses_count_until_they_are_dropped() {
     let listener = Listener::new();
     let send = |user: &str, method: &str| {

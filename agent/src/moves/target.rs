@@ -12,12 +12,11 @@ use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_proto::internal::pull_volume_request::Piece;
 use gantry_proto::internal::{DescribeMoveRequest, MovedVolume, PullVolumeRequest, PullVolumeStart};
 use gantry_rpc::status::to_error;
-use gantry_rpc::{Remote, WithLimits};
+use gantry_rpc::{CheckedChannel, Remote, WithLimits};
 use gantry_volume_sync::{Control, ErrorKind, Pass, Usage};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use super::store::MoveStore;
@@ -298,7 +297,7 @@ impl<'a> Round<'a> {
         matches!(self.pass, Pass::Final)
     }
 
-    pub(super) fn client(&self) -> Result<NodeAgentClient<Channel>, ApiError> {
+    pub(super) fn client(&self) -> Result<NodeAgentClient<CheckedChannel>, ApiError> {
         let view = self.moves.shared.cluster_view.load();
         let source = self.transfer.source;
         let unknown = || ApiError::unavailable("source", "the address of the source is unknown");
@@ -306,7 +305,7 @@ impl<'a> Round<'a> {
         let address = SocketAddr::new(peer.address, peer.port).to_string();
         // A cached connection would hold its reverse tunnel, if it needs one, long after the transfer.
         let channel = self.moves.channels.uncached(&address, Remote::Agent(source));
-        Ok(NodeAgentClient::new(channel).with_limits())
+        Ok(NodeAgentClient::new(CheckedChannel(channel)).with_limits())
     }
 
     pub(super) async fn call<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, ApiError> {

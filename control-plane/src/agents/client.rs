@@ -12,11 +12,10 @@ use gantry_proto::MethodType;
 use gantry_proto::api::engine_client::EngineClient;
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_rpc::status::to_error;
-use gantry_rpc::{Channels, REPLY_BYTES_MAX, Remote, WithLimits};
+use gantry_rpc::{Channels, CheckedChannel, REQUEST_BYTES_MAX, Remote, WithLimits};
 use hyper::{Request, Response};
 use tonic::Status;
 use tonic::body::Body;
-use tonic::transport::Channel;
 use tower::ServiceExt;
 use tower::util::Oneshot;
 
@@ -32,7 +31,7 @@ pub fn agent(context: &Context, node: &Node) -> NodeAgentClient<AgentChannel> {
         address: node.address.clone(),
         remote: Remote::Agent(node.id),
     };
-    NodeAgentClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX)
+    NodeAgentClient::new(channel).max_decoding_message_size(REQUEST_BYTES_MAX)
 }
 
 /// Selects the connection of each call by its method.
@@ -45,7 +44,7 @@ pub struct AgentChannel {
 impl tower::Service<Request<Body>> for AgentChannel {
     type Response = Response<Body>;
     type Error = tonic::transport::Error;
-    type Future = Oneshot<Channel, Request<Body>>;
+    type Future = Oneshot<CheckedChannel, Request<Body>>;
 
     fn poll_ready(&mut self, _: &mut task::Context<'_>) -> Poll<Result<(), Self::Error>> {
         Poll::Ready(Ok(()))
@@ -56,7 +55,7 @@ impl tower::Service<Request<Body>> for AgentChannel {
             true => self.channels.user_channel(&self.address, self.remote),
             false => self.channels.channel(&self.address, self.remote),
         };
-        channel.oneshot(request)
+        CheckedChannel(channel).oneshot(request)
     }
 }
 
@@ -67,8 +66,9 @@ fn needs_own_connection(path: &str) -> bool {
 }
 
 /// Returns a client for the engine of a node, on the shared connection.
-pub fn engine(context: &Context, node: &Node) -> EngineClient<Channel> {
-    EngineClient::new(context.channels.channel(&node.address, Remote::Agent(node.id))).with_limits()
+pub fn engine(context: &Context, node: &Node) -> EngineClient<CheckedChannel> {
+    let channel = context.channels.channel(&node.address, Remote::Agent(node.id));
+    EngineClient::new(CheckedChannel(channel)).with_limits()
 }
 
 /// Waits for the reply of an agent.

@@ -10,7 +10,7 @@ use gantry_model::{NodeId, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::internal::recovery_client::RecoveryClient;
 use gantry_proto::internal::{AnnounceRecoveryReply, AnnounceRecoveryRequest};
-use gantry_rpc::Remote;
+use gantry_rpc::{CheckedChannel, Remote};
 use gantry_state::State;
 use tonic::transport::Channel;
 
@@ -102,7 +102,7 @@ fn request(context: &Context) -> AnnounceRecoveryRequest {
 }
 
 async fn call(channel: Channel, address: &str, request: AnnounceRecoveryRequest) -> Option<AnnounceRecoveryReply> {
-    let mut client = RecoveryClient::new(channel);
+    let mut client = RecoveryClient::new(CheckedChannel(channel));
     let response = tokio::time::timeout(TIMEOUT, client.announce(request)).await.ok()?;
     let reply = response.inspect_err(|status| tracing::debug!(%status, address, "failed to announce the recovery"));
     reply.ok().map(tonic::Response::into_inner)

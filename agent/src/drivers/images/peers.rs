@@ -4,8 +4,7 @@ use gantry_model::{ApiError, Digest, DurationMs, ErrorCode, NodeId};
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_proto::internal::session_client::SessionClient;
 use gantry_proto::internal::{Holder, LocateImageReply, LocateImageRequest};
-use gantry_rpc::{Channels, Idempotency, Remote, ServerPool, WithLimits, status};
-use tonic::transport::Channel;
+use gantry_rpc::{Channels, CheckedChannel, Idempotency, Remote, ServerPool, WithLimits, status};
 use tonic::{Response, Status};
 
 /// A node to fetch content from.
@@ -110,9 +109,9 @@ impl Peers {
         Ok(origin)
     }
 
-    pub(super) fn client(&self, source: &Source) -> NodeAgentClient<Channel> {
+    pub(super) fn client(&self, source: &Source) -> NodeAgentClient<CheckedChannel> {
         // A cached connection would hold its reverse tunnel, if it needs one, long after the transfer.
         let channel = self.channels.uncached(&source.address, Remote::Agent(source.node));
-        NodeAgentClient::new(channel).with_limits()
+        NodeAgentClient::new(CheckedChannel(channel)).with_limits()
     }
 }

@@ -15,7 +15,7 @@ use gantry_model::phase::{Phase, RunState};
 use gantry_model::{Name, NodeId, ReplicaId};
 use gantry_proto::api::engine_client::EngineClient;
 use gantry_proto::api::{ContainerStats, StatsContainersRequest};
-use gantry_rpc::{REPLY_BYTES_MAX, Remote};
+use gantry_rpc::{CheckedChannel, REPLY_BYTES_MAX, Remote};
 use gantry_state::State;
 use serde_json::{Value, json};
 
@@ -241,7 +241,8 @@ async fn sample_node(context: &Context, node: &Node) -> Result<Measured, Status>
 }
 
 async fn sample(context: &Context, node: &Node, containers: Vec<String>) -> Result<Measured, tonic::Status> {
-    let mut client = EngineClient::new(context.channels.channel(&node.address, Remote::Agent(node.id)));
+    let channel = context.channels.channel(&node.address, Remote::Agent(node.id));
+    let mut client = EngineClient::new(CheckedChannel(channel));
     let request = StatsContainersRequest {
         containers,
         stream: true,

@@ -30,6 +30,7 @@ struct Schema {
 
 struct Method {
     request: String,
+    response: String,
     has_request_stream: bool,
     has_response_stream: bool,
 }
@@ -57,6 +58,7 @@ impl Schema {
                     let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
                     let described = Method {
                         request: method.input_type().to_string(),
+                        response: method.output_type().to_string(),
                         has_request_stream: method.client_streaming(),
                         has_response_stream: method.server_streaming(),
                     };
@@ -93,6 +95,7 @@ impl Schema {
 pub struct MethodType {
     method: &'static Method,
     request: &'static MessageType,
+    response: &'static MessageType,
 }
 
 impl MethodType {
@@ -101,7 +104,12 @@ impl MethodType {
     pub fn of(path: &str) -> Option<Self> {
         let method = SCHEMA.methods.get(path)?;
         let request = SCHEMA.messages.get(&method.request)?;
-        Some(Self { method, request })
+        let response = SCHEMA.messages.get(&method.response)?;
+        Some(Self {
+            method,
+            request,
+            response,
+        })
     }
 
     /// Returns whether a call can have several request messages.
@@ -120,6 +128,21 @@ impl MethodType {
     #[must_use]
     pub fn structure_bytes(self, encoded: &[u8]) -> usize {
         self.request.structure_bytes(encoded, 0)
+    }
+
+    /// Like [`Self::structure_bytes`], for a response.
+    #[must_use]
+    pub fn response_structure_bytes(self, encoded: &[u8]) -> usize {
+        self.response.structure_bytes(encoded, 0)
+    }
+
+    /// Returns whether a response has neither lists nor nested messages, so that its structure has a fixed size.
+    #[must_use]
+    pub fn has_flat_response(self) -> bool {
+        self.response
+            .fields
+            .values()
+            .all(|field| !field.is_repeated && field.message.is_none())
     }
 
     /// Checks that an encoded request has only known fields. A malformed one is left for the decoder to reject.

@@ -44,13 +44,7 @@ async fn intercept(State(versions): State<VersionRange>, request: Request, next:
         return next.run(request).await;
     };
     let rejection = Arc::new(OnceLock::new());
-    let request = request.map(|body| {
-        Body::new(CheckedBody {
-            body,
-            messages: Messages::new(method),
-            rejection: rejection.clone(),
-        })
-    });
+    let request = request.map(|body| checked_body(body, Messages::new(method, check_fields), rejection.clone()));
     let response = next.run(request).await;
     // A handler that relays the body reports its failure as a broken connection.
     match rejection.get() {
@@ -67,9 +61,34 @@ fn check_client(versions: VersionRange, request: &Request) -> Result<(), ApiErro
     versions.check_peer("this client", value.to_str().unwrap_or_default().parse()?)
 }
 
-/// Splits a request body into messages and checks them.
-struct Messages {
+fn check_fields(method: MethodType, message: &[u8]) -> Result<(), ApiError> {
+    method.check(message).map_err(|error| {
+        let object = if error.path.is_empty() {
+            "request"
+        } else {
+            error.path.as_str()
+        };
+        ApiError::invalid(object, error.reason)
+            .hint("the request uses a newer API than this server or agent: upgrade it, or leave the field out")
+    })
+}
+
+/// Returns a body that fails instead of completing a rejected message, and then sets `rejection`.
+pub(crate) fn checked_body(body: Body, messages: Messages, rejection: Arc<OnceLock<ApiError>>) -> Body {
+    Body::new(CheckedBody {
+        body,
+        messages,
+        rejection,
+    })
+}
+
+/// Accepts or rejects one encoded message.
+pub(crate) type Check = fn(MethodType, &[u8]) -> Result<(), ApiError>;
+
+/// Splits a body into messages and checks them.
+pub(crate) struct Messages {
     method: MethodType,
+    check: Check,
     /// The start of an incomplete message.
     pending: Vec<u8>,
     /// Set after a compressed or oversized message, at which the decoder fails the call.
@@ -77,9 +96,10 @@ struct Messages {
 }
 
 impl Messages {
-    const fn new(method: MethodType) -> Self {
+    pub(crate) const fn new(method: MethodType, check: Check) -> Self {
         Self {
             method,
+            check,
             pending: Vec::new(),
             is_abandoned: false,
         }
@@ -105,15 +125,7 @@ impl Messages {
             let Some(message) = rest.get(..length).filter(|_| !self.is_abandoned) else {
                 break;
             };
-            self.method.check(message).map_err(|error| {
-                let object = if error.path.is_empty() {
-                    "request"
-                } else {
-                    error.path.as_str()
-                };
-                ApiError::invalid(object, error.reason)
-                    .hint("the request uses a newer API than this server or agent: upgrade it, or leave the field out")
-            })?;
+            (self.check)(self.method, message)?;
             start += HEADER_BYTES + length;
         }
         self.pending = match start {
@@ -164,7 +176,7 @@ mod tests {
         // An empty message, and one with the varint field 2047.
         const SENT: &[u8] = &[0, 0, 0, 0, 0, 0, 0, 0, 0, 3, 0xf8, 0x7f, 1];
         for size in 1..=SENT.len() {
-            let mut messages = Messages::new(MethodType::of("/gantry.api.v1.Resources/Get").unwrap());
+            let mut messages = Messages::new(MethodType::of("/gantry.api.v1.Resources/Get").unwrap(), check_fields);
             let mut results: Vec<_> = SENT.chunks(size).map(|chunk| messages.push(chunk)).collect();
             let last = results.pop().unwrap().unwrap_err();
             assert_eq!(last.reason, "unknown field number 2047");

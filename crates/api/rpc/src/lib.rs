@@ -10,6 +10,7 @@
 mod agent_runtime;
 mod bearer;
 mod caller;
+mod checked_channel;
 mod compatibility;
 mod connect;
 mod connect_failure;
@@ -45,6 +46,7 @@ pub mod wake_gate;
 pub use agent_runtime::AgentRuntime;
 pub use bearer::{Bearer, BearerChannel};
 pub use caller::{Caller, require};
+pub use checked_channel::CheckedChannel;
 pub use compatibility::check_compatibility;
 pub use connect::{Channels, Remote};
 pub use connect_failure::ConnectFailure;

@@ -178,16 +178,16 @@ const _: () = assert!(CONNECT_TIMEOUT.as_millis() < CALL_TIMEOUT.as_millis());
 /// Only the receiver enforces a limit: tonic breaks the stream if a message exceeds the sender's limit, but returns a
 /// status with both sizes if it exceeds the receiver's.
 pub trait WithLimits: Sized {
-    /// Applies [`REQUEST_BYTES_MAX`] and [`REPLY_BYTES_MAX`].
+    /// Applies [`REQUEST_BYTES_MAX`] and [`REPLY_BYTES_MAX`]. The reply of an agent to another member has the limit of a request.
     #[must_use]
     fn with_limits(self) -> Self;
 }
 
 macro_rules! limits {
-    ($($package:ident: $module_client:ident::$client:ident, $module_server:ident::$server:ident;)*) => {$(
+    ($($package:ident: $module_client:ident::$client:ident, $module_server:ident::$server:ident, $reply_bytes_max:ident;)*) => {$(
         impl WithLimits for gantry_proto::$package::$module_client::$client<Channel> {
             fn with_limits(self) -> Self {
-                self.max_decoding_message_size(REPLY_BYTES_MAX)
+                self.max_decoding_message_size($reply_bytes_max)
             }
         }
 
@@ -200,10 +200,10 @@ macro_rules! limits {
 }
 
 limits! {
-    api: cluster_client::ClusterClient, cluster_server::ClusterServer;
-    api: engine_client::EngineClient, engine_server::EngineServer;
-    api: enrollment_client::EnrollmentClient, enrollment_server::EnrollmentServer;
-    internal: node_agent_client::NodeAgentClient, node_agent_server::NodeAgentServer;
-    internal: raft_client::RaftClient, raft_server::RaftServer;
-    internal: session_client::SessionClient, session_server::SessionServer;
+    api: cluster_client::ClusterClient, cluster_server::ClusterServer, REPLY_BYTES_MAX;
+    api: engine_client::EngineClient, engine_server::EngineServer, REPLY_BYTES_MAX;
+    api: enrollment_client::EnrollmentClient, enrollment_server::EnrollmentServer, REPLY_BYTES_MAX;
+    internal: node_agent_client::NodeAgentClient, node_agent_server::NodeAgentServer, REQUEST_BYTES_MAX;
+    internal: raft_client::RaftClient, raft_server::RaftServer, REPLY_BYTES_MAX;
+    internal: session_client::SessionClient, session_server::SessionServer, REPLY_BYTES_MAX;
 }

@@ -138,6 +138,9 @@ pub const BLOB_TIMEOUT: DurationMs = DurationMs(20_000);
 /// Maximum concurrent transfers of large blobs to other nodes. This many saturate a link; more would only slow each one
 /// down. A rejected node tries another source, or waits until another node has the image.
 pub const BLOB_READERS_MAX: usize = 6;
+/// The part of those transfers that one node can have, so that a node that stops reading leaves room for others.
+pub const BLOB_READERS_PER_NODE_MAX: usize = 4;
+const _: () = assert!(FETCHES_MAX <= BLOB_READERS_PER_NODE_MAX && BLOB_READERS_PER_NODE_MAX < BLOB_READERS_MAX);
 /// Blobs up to this size, such as manifests and configs, are exempt from the transfer limit.
 pub const BLOB_SMALL_BYTES: u64 = 1 << 20;
 /// The pieces in which a damaged blob is compared and fetched again.

@@ -14,20 +14,28 @@ use gantry_model::{ApiError, Digest};
 use gantry_proto::api::Chunk;
 use gantry_proto::internal::{GetBlobRequest, HashBlobReply, MakeDeltaReply, MakeDeltaRequest};
 use gantry_rpc::Caller;
+use gantry_rpc::turns::{Turn, Turns};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tonic::Request;
 
 use super::blobs::parse;
 use super::chunks::{read_error, send_bytes};
+use super::permits::{Permit, Permits};
 use super::{NodeService, ResponseStream, is_local};
 use crate::host::blocking;
-use crate::limits::{BLOB_PASSES_MAX, BLOB_PIECE_BYTES, BLOB_READERS_MAX, BLOB_SMALL_BYTES, BLOB_TIMEOUT, CHUNK_BYTES};
+use crate::limits::{
+    BLOB_PASSES_MAX, BLOB_PIECE_BYTES, BLOB_READERS_MAX, BLOB_READERS_PER_NODE_MAX, BLOB_SMALL_BYTES, BLOB_TIMEOUT,
+    CHUNK_BYTES,
+};
 
 /// Limits the work that this node does for the transfers of others.
 #[derive(Debug, Clone)]
 pub(crate) struct TransferLimiter {
     readers: Arc<Semaphore>,
+    readers_by_node: Permits,
     passes: Arc<Semaphore>,
+    /// A node has one pass running or queued, so its backlog delays only itself.
+    pass_turns: Arc<Turns>,
     /// Queues of the requests for deltas, by the first digit of the layer's digest.
     delta_queues: Arc<[Mutex<()>; 16]>,
 }
@@ -36,24 +44,49 @@ impl Default for TransferLimiter {
     fn default() -> Self {
         Self {
             readers: Arc::new(Semaphore::new(BLOB_READERS_MAX)),
+            readers_by_node: Permits::default(),
             passes: Arc::new(Semaphore::new(BLOB_PASSES_MAX)),
+            pass_turns: Arc::new(Turns::per_user(1)),
             delta_queues: Arc::default(),
         }
     }
 }
 
+/// Counts a transfer until it is dropped.
+struct Slot {
+    _shared: OwnedSemaphorePermit,
+    _own: Option<Permit>,
+}
+
 impl TransferLimiter {
     /// Acquires a transfer slot. Other nodes fail fast and try another source; requests on behalf of users wait.
-    async fn acquire(&self, wait: bool) -> Result<OwnedSemaphorePermit, ApiError> {
-        let semaphore = Arc::clone(&self.readers);
-        let permit = match wait {
-            true => {
-                let acquired = tokio::time::timeout(BLOB_TIMEOUT.to_std(), semaphore.acquire_owned()).await;
-                acquired.ok().and_then(Result::ok)
-            }
-            false => semaphore.try_acquire_owned().ok(),
+    async fn acquire(&self, node: Option<&str>) -> Result<Slot, ApiError> {
+        let slot = match node {
+            Some(node) => self.try_slot(node),
+            None => self.wait_for_slot().await,
         };
-        permit.ok_or_else(|| ApiError::exhausted("node", "too many concurrent blob transfers"))
+        slot.ok_or_else(|| ApiError::exhausted("node", "too many concurrent blob transfers"))
+    }
+
+    fn try_slot(&self, node: &str) -> Option<Slot> {
+        Some(Slot {
+            _own: Some(self.readers_by_node.admit(node, BLOB_READERS_PER_NODE_MAX)?),
+            _shared: Arc::clone(&self.readers).try_acquire_owned().ok()?,
+        })
+    }
+
+    async fn wait_for_slot(&self) -> Option<Slot> {
+        let acquiring = Arc::clone(&self.readers).acquire_owned();
+        let acquired = tokio::time::timeout(BLOB_TIMEOUT.to_std(), acquiring).await;
+        Some(Slot {
+            _own: None,
+            _shared: acquired.ok()?.ok()?,
+        })
+    }
+
+    /// Waits until the caller's earlier passes have ended.
+    async fn pass_turn(&self, node: Option<&str>) -> Turn {
+        self.pass_turns.acquire(node.unwrap_or_default()).await
     }
 }
 
@@ -62,12 +95,13 @@ pub(super) async fn get(
     service: &NodeService,
     request: &Request<GetBlobRequest>,
 ) -> Result<ResponseStream<Chunk>, ApiError> {
-    let is_for_user = calling_node(request).is_none();
+    let node = calling_node(request);
+    let is_for_user = node.is_none();
     let digest = granted_blob(service, request).await?;
     let GetBlobRequest { offset, length, .. } = *request.get_ref();
     let size = service.images.store().blob_size(digest);
     let permit = match size > Some(BLOB_SMALL_BYTES) || service.images.incoming(digest).is_some() {
-        true => Some(service.readers.acquire(is_for_user).await?),
+        true => Some(service.readers.acquire(node).await?),
         false => None,
     };
     let reader = match is_for_user {
@@ -92,7 +126,8 @@ pub(super) async fn get(
 /// Returns the digests of the pieces of a stored blob. Fails if the blob is damaged here too.
 pub(super) async fn hash(service: &NodeService, request: &Request<GetBlobRequest>) -> Result<HashBlobReply, ApiError> {
     let digest = granted_blob(service, request).await?;
-    run_pass(service, move |store| {
+    let turn = service.readers.pass_turn(calling_node(request)).await;
+    run_pass(service, turn, move |store| {
         let mut blob = store.read_blob(digest, 0)?;
         let mut pieces = Vec::new();
         for _ in (0..blob.size()).step_by(BLOB_PIECE_BYTES) {
@@ -116,11 +151,12 @@ pub(super) async fn make_delta(
     if let Some(node) = calling_node(request) {
         service.images.check_grant(node, grant, digest).await?;
     }
+    let turn = service.readers.pass_turn(calling_node(request)).await;
     let blocks: Vec<BlockKey> = blocks.iter().copied().map(BlockKey).collect();
     // All nodes of a rollout ask for the same delta, and must not occupy every slot while the first request makes it.
     let queue = usize::from_str_radix(&digest.hex()[..1], 16).unwrap_or(0);
-    let _turn = service.readers.delta_queues[queue].lock().await;
-    let delta = run_pass(service, move |store| store.make_delta(digest, &blocks)).await?;
+    let _first_in_queue = service.readers.delta_queues[queue].lock().await;
+    let delta = run_pass(service, turn, move |store| store.make_delta(digest, &blocks)).await?;
     Ok(delta.map_or_else(MakeDeltaReply::default, |delta| MakeDeltaReply {
         digest: delta.digest.to_string(),
         size_bytes: delta.size.unwrap_or(0),
@@ -128,10 +164,15 @@ pub(super) async fn make_delta(
 }
 
 /// Runs an operation that reads a whole blob. It keeps its slot even if the caller disconnects, because it cannot be cancelled.
-async fn run_pass<T: Send + 'static>(service: &NodeService, pass: impl FnOnce(&Store) -> T + Send + 'static) -> T {
+async fn run_pass<T: Send + 'static>(
+    service: &NodeService,
+    turn: Turn,
+    pass: impl FnOnce(&Store) -> T + Send + 'static,
+) -> T {
     let permit = Arc::clone(&service.readers.passes).acquire_owned().await;
     let running = service.images.with_store(move |store| {
         let _permit = permit;
+        let _turn = turn;
         pass(store)
     });
     running.await
@@ -165,7 +206,7 @@ async fn granted_blob(service: &NodeService, request: &Request<GetBlobRequest>) 
         // Reading a blob that is still arriving occupies a thread.
         let is_arriving = service.images.incoming(digest).is_some();
         let permit = if is_arriving {
-            Some(service.readers.acquire(false).await?)
+            Some(service.readers.acquire(Some(node)).await?)
         } else {
             None
         };
@@ -185,4 +226,24 @@ fn open_unverified(service: &NodeService, digest: Digest, offset: u64) -> Result
     let mut file = service.images.store().open_blob(digest)?;
     file.seek(SeekFrom::Start(offset)).map_err(|error| read_error(&error))?;
     Ok(Box::new(file))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn one_node_leaves_transfers_and_passes_to_others() {
+        let limiter = TransferLimiter::default();
+        let held: Vec<Slot> = std::iter::from_fn(|| limiter.try_slot("greedy")).collect();
+        assert_eq!(held.len(), BLOB_READERS_PER_NODE_MAX);
+        assert!(limiter.acquire(Some("other")).await.is_ok());
+        assert!(limiter.acquire(None).await.is_ok());
+
+        let _turn = limiter.pass_turn(Some("greedy")).await;
+        assert!(limiter.pass_turn(Some("greedy")).now_or_never().is_none());
+        assert!(limiter.pass_turn(Some("other")).now_or_never().is_some());
+    }
 }

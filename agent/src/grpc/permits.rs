@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// The open calls of one kind, by namespace.
-#[derive(Clone, Default)]
+/// The open calls of one kind, by namespace, or for transfers by calling node.
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Permits(Arc<Mutex<BTreeMap<String, Permit>>>);
 
 /// A call counts for as long as this is held.

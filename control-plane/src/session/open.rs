@@ -53,11 +53,16 @@ impl SessionOpener {
         let digest = AssignmentDigest::from_words(&hello.digest);
         let revocations_seen = hello.revocations_seen;
         let clock = read_clock(&hello, self.context.env.as_ref());
+        let facts_bytes = hello.facts.len();
         let node_info = parse_node_info(origin.node, hello);
         let term = match self.find_leader(origin, &frame).await? {
             Destination::Local(term) => term,
             Destination::Relayed(term, accepted) => return Ok(accepted.forward(&self.context, term, incoming)),
         };
+        let counted = term
+            .hellos
+            .admit(origin.node, facts_bytes, self.context.env.monotonic());
+        counted.map_err(|error| from_error(&error))?;
         let admitted = Admitted {
             node_info: self.admit(&term, origin, node_info).await?,
             term,

@@ -463,6 +463,7 @@ impl SessionTask {
             None => Ok(()),
             Some(agent_message::Message::Hello(hello)) => {
                 self.session.check_current(&self.term.leases())?;
+                self.term.hellos.admit(self.node, hello.facts.len(), now)?;
                 let clock = read_clock(&hello, self.context.env.as_ref());
                 self.term.node_clocks().record(self.node, clock);
                 let node_info = match parse_node_info(self.node, hello) {

@@ -2,6 +2,7 @@
 
 mod encoded;
 mod fast_path;
+mod hello_limiter;
 mod lag;
 mod registration;
 mod send_limiter;
@@ -25,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 use encoded::EncodingCache;
 use fast_path::FastPathSlot;
 pub use fast_path::{ReplySender, WriteRequest};
+use hello_limiter::HelloLimiter;
 pub use lag::EventLoopLag;
 use lag::SessionRuntimeLag;
 pub use registration::RegistrationBatcher;
@@ -49,6 +51,8 @@ pub struct TermHandle {
     pub acknowledged: Notify,
     /// Pending registrations of new nodes.
     pub registrations: RegistrationBatcher,
+    /// Limits how often each node reports its facts.
+    pub hellos: HelloLimiter,
     /// Cache of encoded assignments.
     pub encoding_cache: EncodingCache,
     /// Fast path from API writes to the controller.
@@ -173,6 +177,7 @@ impl TermHandle {
             reports,
             acknowledged: Notify::new(),
             registrations: RegistrationBatcher::default(),
+            hellos: HelloLimiter::default(),
             encoding_cache: EncodingCache::default(),
             fast_path: FastPathSlot::default(),
             send_limiter: SendLimiter::default(),

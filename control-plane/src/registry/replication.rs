@@ -8,11 +8,12 @@
 //! **Invariant:** [`plan`] is pure. The effects of its actions are reported in agent inventories and feed the next
 //! plan.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use gantry_env::ClockHistory;
 use gantry_model::object::{ClusterConfig, ImageRecord, Node, NodeStatus};
 use gantry_model::{Digest, DurationMs, ErrorCode, NodeId, Timestamp};
@@ -41,6 +42,12 @@ const REMOVAL_TAKEOVER_DELAY: DurationMs = DurationMs::secs(60);
 /// Maximum number of concurrent agent requests. Each may transfer gigabytes.
 const CONCURRENT_ACTIONS_MAX: usize = 8;
 
+/// The part of those requests that one node can have, so that a node that does not reply leaves room for others.
+const NODE_ACTIONS_MAX: usize = CONCURRENT_ACTIONS_MAX / 2;
+
+/// Unpinning leaves at least this many copies, because one of them may exist only in the report of a compromised node.
+const KEPT_COPIES_MIN: usize = 2;
+
 /// Timeout for an agent to fetch an image, after which the action is retried on the same or another node.
 const PIN_TIMEOUT: Duration = Duration::from_secs(1800);
 
@@ -60,6 +67,13 @@ pub(crate) enum ReplicationAction {
     /// Delete the image and its tags, because the node was down during the removal or the server that ran the removal
     /// crashed.
     Remove(NodeId, Digest),
+}
+
+impl ReplicationAction {
+    const fn target(&self) -> (NodeId, Digest) {
+        let (Self::Pin(node, digest) | Self::Unpin(node, digest) | Self::Remove(node, digest)) = self;
+        (*node, *digest)
+    }
 }
 
 /// The actions and writes that are currently due.
@@ -129,7 +143,7 @@ pub(crate) fn plan(state: &State, now: Timestamp, history: &ClockHistory) -> Pla
                     .map(|node| ReplicationAction::Pin(node.id, digest)),
             );
         }
-        let surplus = ready_pinned.into_iter().skip(copies);
+        let surplus = ready_pinned.into_iter().skip(copies.max(KEPT_COPIES_MIN));
         plan.actions
             .extend(surplus.map(|node| ReplicationAction::Unpin(node.id, digest)));
     }
@@ -225,20 +239,71 @@ fn expired(state: &State, history: &ClockHistory, retained: &BTreeMap<Digest, St
 /// Replicates images until the term ends.
 pub(crate) async fn replicate_images(context: Arc<Context>, term: u64) {
     let mut replicator = ImageReplicator {
-        context,
+        context: context.clone(),
         term,
+        queue: ActionQueue::default(),
         retries: Retries::new(),
         planned_revision: 0,
     };
+    let mut running = FuturesUnordered::new();
+    let mut polls = tokio::time::interval(POLL_INTERVAL);
+    polls.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        replicator.reconcile().await;
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::select! {
+            _ = polls.tick() => replicator.reconcile().await,
+            Some(action) = running.next() => replicator.finish(action),
+        }
+        while let Some(action) = replicator.queue.start_next() {
+            let context = context.clone();
+            running.push(async move {
+                perform(&context, &action).await;
+                action
+            });
+        }
+    }
+}
+
+/// Decides which actions run. Each copy has at most one at a time.
+#[derive(Default)]
+struct ActionQueue {
+    waiting: BTreeMap<NodeId, VecDeque<ReplicationAction>>,
+    running: BTreeSet<(NodeId, Digest)>,
+}
+
+impl ActionQueue {
+    /// Replaces the waiting actions with those of a newer plan.
+    fn replace(&mut self, actions: Vec<ReplicationAction>) {
+        self.waiting.clear();
+        for action in actions {
+            let (node, digest) = action.target();
+            if !self.running.contains(&(node, digest)) {
+                self.waiting.entry(node).or_default().push_back(action);
+            }
+        }
+    }
+
+    /// Returns the next action that the limits allow, and counts it as running.
+    fn start_next(&mut self) -> Option<ReplicationAction> {
+        if self.running.len() >= CONCURRENT_ACTIONS_MAX {
+            return None;
+        }
+        for (node, actions) in &mut self.waiting {
+            let own = self.running.iter().filter(|(other, _)| other == node).count();
+            if own < NODE_ACTIONS_MAX
+                && let Some(action) = actions.pop_front()
+            {
+                self.running.insert(action.target());
+                return Some(action);
+            }
+        }
+        None
     }
 }
 
 struct ImageReplicator {
     context: Arc<Context>,
     term: u64,
+    queue: ActionQueue,
     retries: Retries<ReplicationAction>,
     /// The revision of the last plan.
     planned_revision: u64,
@@ -265,36 +330,24 @@ impl ImageReplicator {
         let mut due = self
             .retries
             .due(plan.actions, ReplicationAction::clone, self.context.env.as_ref());
-        // A deletion that waited behind long transfers would act on an outdated plan.
+        // Deletions are quick, and must not wait behind long transfers.
         due.sort_by_key(|action| matches!(action, ReplicationAction::Pin(..)));
-        self.perform_all(&state, due).await;
+        self.queue.replace(due);
     }
 
-    async fn perform_all(&mut self, state: &State, actions: Vec<ReplicationAction>) {
-        // Actions start in order and run concurrently.
-        let context = &self.context;
-        let attempted: Vec<ReplicationAction> = futures::stream::iter(actions)
-            .map(|action| async move {
-                perform(context, state, &action).await;
-                action
-            })
-            .buffer_unordered(CONCURRENT_ACTIONS_MAX)
-            .collect()
-            .await;
+    fn finish(&mut self, action: ReplicationAction) {
+        self.queue.running.remove(&action.target());
         // A successful action also stays in the plan, until the node's inventory shows its effect. That may never happen.
-        for action in attempted {
-            self.retries.postpone(action, context.env.as_ref());
-        }
+        self.retries.postpone(action, self.context.env.as_ref());
     }
 }
 
-async fn perform(context: &Context, state: &State, action: &ReplicationAction) {
-    let (ReplicationAction::Pin(node, digest)
-    | ReplicationAction::Unpin(node, digest)
-    | ReplicationAction::Remove(node, digest)) = action;
-    let Some(node) = state.node(*node) else { return };
+async fn perform(context: &Context, action: &ReplicationAction) {
+    let (node, digest) = action.target();
+    let node = context.raft.state().node(node).cloned();
+    let Some(node) = &node else { return };
     let grant = match action {
-        ReplicationAction::Pin(..) => grants::issue(context, node.id, vec![*digest]),
+        ReplicationAction::Pin(..) => grants::issue(context, node.id, vec![digest]),
         ReplicationAction::Unpin(..) | ReplicationAction::Remove(..) => Ok(String::new()),
     };
     let Ok(grant) = grant else { return };
@@ -338,8 +391,8 @@ mod tests {
     use super::*;
     use gantry_model::net::Ipv4Net;
     use gantry_model::object::{
-        Availability, ImageRecord, ManifestKind, ManifestMetadata, NodeFacts, RepositoryManifest, RevisionRecord,
-        TagRecord, UploadedBlob,
+        Availability, ClusterRecord, ImageRecord, ManifestKind, ManifestMetadata, NodeFacts, RepositoryManifest,
+        RevisionRecord, RootCertificate, TagRecord, UploadedBlob,
     };
     use gantry_model::spec::{ContainerSpec, ServiceSpec};
     use gantry_model::{ByteSize, ServiceId};
@@ -552,5 +605,46 @@ mod tests {
             ReplicationAction::Unpin(NodeId(2), digest(3)),
         ];
         assert_eq!(plan(&state(objects), NOW).actions, expected);
+    }
+
+    #[test]
+    fn a_node_that_does_not_reply_stops_only_its_own_replication() {
+        let mut queue = ActionQueue::default();
+        let mut actions: Vec<_> = (0..20)
+            .map(|number| ReplicationAction::Unpin(NodeId(1), digest(number)))
+            .collect();
+        queue.replace(actions.clone());
+        assert_eq!(std::iter::from_fn(|| queue.start_next()).count(), NODE_ACTIONS_MAX);
+
+        let other = ReplicationAction::Pin(NodeId(2), digest(1));
+        actions.push(other.clone());
+        queue.replace(actions.clone());
+        assert_eq!(queue.start_next(), Some(other));
+        queue.replace(actions);
+        assert_eq!(queue.start_next(), None, "a running action is not repeated");
+    }
+
+    #[test]
+    fn the_report_of_one_node_does_not_unpin_the_only_other_copy() {
+        let mut objects = nodes(2);
+        objects.extend([image(1, &[1, 2], &[1, 2], ManifestMetadata::default()), tag("web", 1)]);
+        objects.push(Object::from(ClusterRecord {
+            name: "small".to_string(),
+            created_at: Timestamp(1),
+            keys: Default::default(),
+            root: RootCertificate {
+                certificate_pem: String::new(),
+                key_pem: String::new(),
+            },
+            config: ClusterConfig {
+                image_copies: 1,
+                ..ClusterConfig::default()
+            },
+            subnets_allocated: 0,
+            last_backup_at: None,
+            recovery: None,
+            tunnels: Default::default(),
+        }));
+        assert_eq!(plan(&state(objects), NOW), Plan::default());
     }
 }

@@ -40,6 +40,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::access::authorize_agent_scrape;
 use crate::agents::node_images;
 use crate::context::Context;
+use crate::context::term::{ReportKind, ReportLimiter};
 use crate::registry::{authorize_fetch, locate_image};
 use open::SessionOpener;
 use relay::{NODE_HEADER, Origin, Relay};
@@ -59,6 +60,7 @@ impl SessionService {
             context,
             udp_heartbeats,
             relay: Relay::default(),
+            report_limiter: ReportLimiter::default(),
             pulls: pull_at_start::Pulls::new(),
         }))
     }
@@ -179,6 +181,10 @@ impl Session for SessionService {
     ) -> Result<Response<SyncImageNamesReply>, Status> {
         let node = agent_id(&request)?;
         let images = &request.get_ref().images;
+        let bytes = report::size(request.get_ref(), images.len());
+        let now = self.0.context.env.monotonic();
+        let counted = self.0.report_limiter.admit(node, ReportKind::Images, bytes, now);
+        counted.map_err(|error| from_error(&error))?;
         let recorded = node_images::images(&self.0.context, node, images).await;
         recorded.map_err(|error| from_error(&error))?;
         let names = SyncImageNamesRequest {

@@ -22,7 +22,7 @@ use super::task::{self, Admitted};
 use super::udp_heartbeat::UdpHeartbeats;
 use super::{origin, registration, report};
 use crate::context::Context;
-use crate::context::term::TermHandle;
+use crate::context::term::{ReportKind, ReportLimiter, TermHandle};
 
 /// Maximum time that an agent's request waits for an election. Elections usually take one or two seconds, and agents time out after
 /// five.
@@ -33,6 +33,8 @@ pub(super) struct SessionOpener {
     pub context: Arc<Context>,
     pub udp_heartbeats: Arc<UdpHeartbeats>,
     pub relay: Relay,
+    /// Limits `RecordImages`, which followers serve too.
+    pub report_limiter: ReportLimiter,
     pub pulls: Arc<super::pull_at_start::Pulls>,
 }
 
@@ -59,9 +61,12 @@ impl SessionOpener {
             Destination::Local(term) => term,
             Destination::Relayed(term, accepted) => return Ok(accepted.forward(&self.context, term, incoming)),
         };
-        let counted = term
-            .hellos
-            .admit(origin.node, facts_bytes, self.context.env.monotonic());
+        let counted = term.report_limiter.admit(
+            origin.node,
+            ReportKind::Facts,
+            facts_bytes,
+            self.context.env.monotonic(),
+        );
         counted.map_err(|error| from_error(&error))?;
         let admitted = Admitted {
             node_info: self.admit(&term, origin, node_info).await?,

@@ -18,6 +18,9 @@ pub const QUARANTINE_EVENTS_MAX: usize = 8;
 /// Maximum number of warnings that one report records, so that a node cannot flush the event history with one message.
 const WARNINGS_MAX: usize = 64;
 
+/// Maximum number of warnings of one report that are compared with the recent events.
+const EXAMINED_WARNINGS_MAX: usize = 4096;
+
 /// The kinds of events that a node may choose for a warning.
 const WARNING_KINDS: [EventKind; 5] = [
     EventKind::Pulled,
@@ -26,6 +29,15 @@ const WARNING_KINDS: [EventKind; 5] = [
     EventKind::PostStartFailed,
     EventKind::PreStopFailed,
 ];
+
+/// What an item of a report takes in a queue, apart from its encoded size.
+const ITEM_BYTES: usize = 128;
+
+/// Returns the bytes that a report with this many items counts as in its node's budget.
+#[must_use]
+pub fn size(report: &impl prost::Message, items: usize) -> usize {
+    report.encoded_len() + items * ITEM_BYTES
+}
 
 /// Converts the statuses of the node's replicas. Malformed statuses and those of other nodes' replicas are logged and
 /// skipped.
@@ -36,6 +48,7 @@ pub fn statuses(state: &State, node: NodeId, statuses: &Statuses) -> Vec<Op> {
     let warnings = statuses
         .warnings
         .iter()
+        .take(EXAMINED_WARNINGS_MAX)
         .filter_map(|reported| warning(state, node, reported));
     ops.extend(warnings.take(WARNINGS_MAX));
     state.prefetch_replicas(&mut statuses.items.iter().map(|status| ReplicaId(status.replica)));
@@ -44,6 +57,7 @@ pub fn statuses(state: &State, node: NodeId, statuses: &Statuses) -> Vec<Op> {
         let status_report = match status.decode_observed() {
             Ok(Some(observed)) => Report::Observed(Box::new(observed)),
             Ok(None) => Report::Removed,
+            Err(_) if rejected.len() >= QUARANTINE_EVENTS_MAX => continue,
             Err(error) => {
                 tracing::warn!(%node, replica = %id, %error, "failed to decode replica status");
                 let object = format!("status of replica {id}");

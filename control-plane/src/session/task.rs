@@ -27,7 +27,7 @@ use super::stream::Incoming;
 use super::udp_heartbeat::{HeartbeatSource, UdpHeartbeats};
 use super::{registration, report};
 use crate::agents::node_images;
-use crate::context::term::{Permit, Priority, SessionNotifier, TermHandle, Waiter};
+use crate::context::term::{Permit, Priority, ReportKind, SessionNotifier, TermHandle, Waiter};
 use crate::context::{Context, Timing};
 use crate::recovery;
 
@@ -54,6 +54,9 @@ const RECONNECT_GRACE: DurationMs = DurationMs::secs(10);
 
 /// Interval at which the withdrawal of a node that shuts down is checked. Acknowledgements do not wake the sessions of other nodes.
 const WITHDRAWAL_POLL_INTERVAL: DurationMs = DurationMs(20);
+
+/// Delay after which an inventory that has exceeded its node's budget is tried again.
+const INVENTORY_RETRY_DELAY: DurationMs = DurationMs::secs(1);
 
 fn debounce(sessions: usize) -> DurationMs {
     DurationMs(sessions as u64 * DEBOUNCE_US_PER_SESSION / 1000).min(DEBOUNCE_MAX)
@@ -109,6 +112,7 @@ pub(super) fn spawn(
         debounce_until: DurationMs::ZERO,
         due: PendingUpdate::Complete,
         inventory: None,
+        deferred_inventory: None,
         origin,
         revocations_seen: admitted.revocations_seen,
         withdrawal: None,
@@ -140,6 +144,8 @@ struct SessionTask {
     due: PendingUpdate,
     /// The last inventory of this session.
     inventory: Option<report::ReportedImages>,
+    /// A later one that has exceeded the node's budget, with the monotonic time of its next attempt.
+    deferred_inventory: Option<(internal::Inventory, DurationMs)>,
     origin: Origin,
     /// The revision of the agent's revocation list.
     revocations_seen: u64,
@@ -171,6 +177,7 @@ enum Wake {
     Servers,
     TunnelRequests,
     WithdrawalPoll,
+    InventoryRetry,
     TermEnded,
 }
 
@@ -270,6 +277,14 @@ impl SessionTask {
                     waiter.run_without_permit(self.send(message)).await?;
                 }
                 Wake::WithdrawalPoll => {}
+                Wake::InventoryRetry => {
+                    self.session.check_current(&self.term.leases())?;
+                    if let Some((inventory, _)) = self.deferred_inventory.take() {
+                        waiter
+                            .run_without_permit(Box::pin(self.handle_inventory(inventory)))
+                            .await?;
+                    }
+                }
                 Wake::TermEnded => {
                     return Err(ApiError::unavailable("session", "this server is no longer the leader"));
                 }
@@ -322,6 +337,12 @@ impl SessionTask {
             }
         };
         let withdrawal_poll = async { tokio::time::sleep(WITHDRAWAL_POLL_INTERVAL.to_std()).await };
+        let inventory_retry = async {
+            match &self.deferred_inventory {
+                Some((_, due)) => tokio::time::sleep(due.saturating_sub(self.context.env.monotonic()).to_std()).await,
+                None => std::future::pending().await,
+            }
+        };
         tokio::select! {
             () = self.term.ended.cancelled() => Wake::TermEnded,
             message = incoming.next() => Wake::Agent(message),
@@ -334,6 +355,7 @@ impl SessionTask {
             Ok(()) = servers.changed() => Wake::Servers,
             () = notifier.tunnel_requested.notified() => Wake::TunnelRequests,
             () = withdrawal_poll, if self.withdrawal.is_some() => Wake::WithdrawalPoll,
+            () = inventory_retry => Wake::InventoryRetry,
         }
     }
 
@@ -463,7 +485,7 @@ impl SessionTask {
             None => Ok(()),
             Some(agent_message::Message::Hello(hello)) => {
                 self.session.check_current(&self.term.leases())?;
-                self.term.hellos.admit(self.node, hello.facts.len(), now)?;
+                self.admit(ReportKind::Facts, hello.facts.len())?;
                 let clock = read_clock(&hello, self.context.env.as_ref());
                 self.term.node_clocks().record(self.node, clock);
                 let node_info = match parse_node_info(self.node, hello) {
@@ -487,28 +509,28 @@ impl SessionTask {
                 }
             }
             Some(agent_message::Message::Statuses(statuses)) => {
+                let items = statuses.items.len() + statuses.warnings.len();
+                self.admit(ReportKind::Statuses, report::size(&statuses, items))?;
                 let ops = report::statuses(&state, self.node, &statuses);
                 self.report(ops).await
             }
             Some(agent_message::Message::MetricsReport(measured)) => {
-                self.term.report_metrics(report::measured(&state, self.node, &measured));
+                let items = measured.items.len() + measured.requests.len();
+                if self.admit(ReportKind::Metrics, report::size(&measured, items)).is_ok() {
+                    self.term.report_metrics(report::measured(&state, self.node, &measured));
+                }
                 Ok(())
             }
             Some(agent_message::Message::Inventory(inventory)) => {
                 if let Err(error) = node_images::check_count(&inventory.images) {
+                    self.admit(ReportKind::Facts, 0)?;
                     return self.report(report::quarantine(&state, self.node, &[error])).await;
                 }
-                let ops = report::inventory(&state, self.node, self.inventory.as_ref(), &inventory);
-                self.inventory = Some(report::next_baseline(
-                    &state,
-                    self.node,
-                    self.inventory.as_ref(),
-                    &inventory,
-                ));
-                self.report(ops).await
+                self.handle_inventory(inventory).await
             }
             Some(agent_message::Message::Applied(applied)) => {
                 if applied.resync {
+                    self.admit(ReportKind::Facts, 0)?;
                     self.due = PendingUpdate::Complete;
                     return Ok(());
                 }
@@ -518,6 +540,26 @@ impl SessionTask {
                 Ok(())
             }
         }
+    }
+
+    fn admit(&self, kind: ReportKind, bytes: usize) -> Result<(), ApiError> {
+        let now = self.context.env.monotonic();
+        self.term.report_limiter.admit(self.node, kind, bytes, now)
+    }
+
+    /// Records an inventory or defers it. A node with many images exceeds its budget with every prune, and must keep its session.
+    async fn handle_inventory(&mut self, inventory: internal::Inventory) -> Result<(), ApiError> {
+        let bytes = report::size(&inventory, inventory.images.len());
+        if self.admit(ReportKind::Images, bytes).is_err() {
+            self.deferred_inventory = Some((inventory, self.context.env.monotonic() + INVENTORY_RETRY_DELAY));
+            return Ok(());
+        }
+        self.deferred_inventory = None;
+        let state = self.context.raft.shared_state();
+        let before = self.inventory.take();
+        let ops = report::inventory(&state, self.node, before.as_ref(), &inventory);
+        self.inventory = Some(report::next_baseline(&state, self.node, before.as_ref(), &inventory));
+        self.report(ops).await
     }
 
     /// Returns the heartbeat from which the node may count its lease, or 0 while this server has no quorum, because

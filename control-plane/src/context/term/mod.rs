@@ -2,9 +2,9 @@
 
 mod encoded;
 mod fast_path;
-mod hello_limiter;
 mod lag;
 mod registration;
+mod report_limiter;
 mod send_limiter;
 mod warmup;
 
@@ -26,10 +26,10 @@ use tokio_util::sync::CancellationToken;
 use encoded::EncodingCache;
 use fast_path::FastPathSlot;
 pub use fast_path::{ReplySender, WriteRequest};
-use hello_limiter::HelloLimiter;
 pub use lag::EventLoopLag;
 use lag::SessionRuntimeLag;
 pub use registration::RegistrationBatcher;
+pub use report_limiter::{ReportKind, ReportLimiter};
 use send_limiter::SendLimiter;
 pub use send_limiter::{Permit, Priority, Waiter};
 pub use warmup::Warmup;
@@ -51,8 +51,8 @@ pub struct TermHandle {
     pub acknowledged: Notify,
     /// Pending registrations of new nodes.
     pub registrations: RegistrationBatcher,
-    /// Limits how often each node reports its facts.
-    pub hellos: HelloLimiter,
+    /// Limits the rate of the reports of each node.
+    pub report_limiter: ReportLimiter,
     /// Cache of encoded assignments.
     pub encoding_cache: EncodingCache,
     /// Fast path from API writes to the controller.
@@ -177,7 +177,7 @@ impl TermHandle {
             reports,
             acknowledged: Notify::new(),
             registrations: RegistrationBatcher::default(),
-            hellos: HelloLimiter::default(),
+            report_limiter: ReportLimiter::default(),
             encoding_cache: EncodingCache::default(),
             fast_path: FastPathSlot::default(),
             send_limiter: SendLimiter::default(),

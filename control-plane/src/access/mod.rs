@@ -426,10 +426,13 @@ fn check_role(rule: &Rule, caller: &Caller, identity: &Identity) -> Result<(), S
         (Rule::Member(_) | Rule::Certificate, None) => Err(denied(identity, "requires a certificate")),
         (Rule::Member(role), Some(_)) => caller.require(&[*role]).map(drop),
         // This always fails, with the error that names the roles: the certificate of a node opens none of the users' methods.
-        (Rule::Fixed(..) | Rule::ByRequest(_), Some(Role::Agent)) => {
+        (Rule::User | Rule::Fixed(..) | Rule::ByRequest(_), Some(Role::Agent)) => {
             caller.require(&[Role::Admin, Role::Server]).map(drop)
         }
-        (Rule::Public | Rule::Certificate | Rule::Authenticated | Rule::Fixed(..) | Rule::ByRequest(_), _) => Ok(()),
+        (
+            Rule::Public | Rule::Certificate | Rule::Authenticated | Rule::User | Rule::Fixed(..) | Rule::ByRequest(_),
+            _,
+        ) => Ok(()),
     }
 }
 

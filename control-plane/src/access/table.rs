@@ -32,6 +32,8 @@ pub enum Rule {
     Certificate,
     /// Any valid credential.
     Authenticated,
+    /// Any valid credential but that of a node, whose CPU time is not limited.
+    User,
     /// A caller with this verb on this resource.
     Fixed(&'static str, &'static str, Scope),
     /// A caller with the permissions that the first message needs.
@@ -64,9 +66,12 @@ impl Rule {
     pub fn requirement(&self) -> Requirement {
         match self {
             Self::Fixed(verb, resource, scope) => Requirement::of(Attributes::new(verb, resource, scope.clone())),
-            Self::Public | Self::Member(_) | Self::Certificate | Self::Authenticated | Self::ByRequest(_) => {
-                Requirement::default()
-            }
+            Self::Public
+            | Self::Member(_)
+            | Self::Certificate
+            | Self::Authenticated
+            | Self::User
+            | Self::ByRequest(_) => Requirement::default(),
         }
     }
 }
@@ -104,7 +109,7 @@ pub fn method(path: &str) -> Option<Method> {
         (
             "gantry.api.v1.Manifests",
             "Check" | "Plan" | "Apply" | "ListObjectTypes" | "ListObjects" | "GetObject" | "EditObject",
-        ) => unary(Rule::Authenticated, Audit::Read),
+        ) => unary(Rule::User, Audit::Read),
         ("gantry.api.v1.Engine", _) if METHOD_PATHS.contains(&path) => relayed(name),
         ("gantry.api.v1.Upgrade", "GetUpgradeStatus") => unary(Rule::Fixed(GET, BINARIES, Scope::Cluster), Audit::Read),
         ("gantry.api.v1.Upgrade", "StartUpgrade") => stream(by_request(requests::start_upgrade), Audit::Before),

@@ -563,9 +563,10 @@ fn nodes(table: &mut Table) {
     table.service = "gantry.api.v1.Diagnostics";
     table.add_empty("Diagnose GetFindings", CLUSTER_ADMINS);
     table.service = "gantry.api.v1.Manifests";
-    table.add_empty("Check Plan Apply ListObjects GetObject EditObject", AUTHENTICATED);
-    // Agents cannot use the Kubernetes API.
-    table.add_empty("ListObjectTypes", ANY_VIEWER | UNBOUND);
+    table.add_empty(
+        "Check Plan Apply ListObjectTypes ListObjects GetObject EditObject",
+        AUTHENTICATED & !NODE,
+    );
     table.service = "gantry.internal.v1.NodeAgent";
     let methods = "Logs Exec PortForward GetBlob ImportImage ExportImage RemoveImage BeginUpload WriteUpload UploadStatus CancelUpload \
         RetainBlob PutManifest PinImage UnpinImage Diagnose CheckIsolation SumUsage GetCurrentUsage DescribeMove PullVolume FreezeVolumes \

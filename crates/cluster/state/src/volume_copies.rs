@@ -22,10 +22,13 @@ use std::collections::BTreeMap;
 use gantry_model::event::EventKind;
 use gantry_model::object::{Node, NodeFacts, VolumeRecord};
 use gantry_model::spec::{LocalKind, is_anonymous_volume};
-use gantry_model::volume_copy::{CopyKind, Lineage, VolumeCopy};
+use gantry_model::volume_copy::{CopyKind, Lineage, NAME_BYTES_MAX, VolumeCopy};
 use gantry_model::{ObjectRef, Timestamp};
 
 use crate::{Change, NewEvent, State};
+
+/// Maximum number of lineages in one record. A node can invent any number of anonymous volumes for a slot, and each rewrites the record.
+const LINEAGES_MAX: usize = 128;
 
 impl State {
     /// The record of the volume with this name on a node, if the volume exists once in the cluster.
@@ -53,6 +56,8 @@ impl State {
             .copies
             .range(record.key.clone()..)
             .take_while(|(name, _)| name.starts_with(&record.key) && record.covers(name))
+            .filter(|(name, _)| name.len() <= NAME_BYTES_MAX)
+            .take(LINEAGES_MAX)
             .map(|(name, copy)| (name.clone(), copy.lineage.clone()))
             .collect()
     }
@@ -74,12 +79,10 @@ impl State {
             self.follow_copy(node, copy, at, changes);
         }
         for name in difference.gone {
-            let Some(mut record) = self.bound_record(node, &name).cloned() else {
+            let bound = self.bound_record(node, &name);
+            let Some(mut record) = bound.filter(|record| record.lineages.contains_key(&name)).cloned() else {
                 continue;
             };
-            if !record.lineages.contains_key(&name) {
-                continue;
-            }
             if difference.is_first_since_recovery {
                 // The lost history may have moved it to a node that has yet to report.
                 record.is_missing |= record.pinned && record.lost.is_none();
@@ -99,7 +102,9 @@ impl State {
 
     /// Gives the lineage of a changed, verified copy to the record that is bound to it.
     fn follow_copy(&mut self, node: &Node, copy: &VolumeCopy, at: Timestamp, changes: &mut Vec<Change>) {
-        let bound = self.bound_record(node, &copy.volume);
+        let bound = self
+            .bound_record(node, &copy.volume)
+            .filter(|record| has_room(&record.lineages, &copy.volume));
         let Some(mut record) = bound.filter(|record| record.fault.is_none()).cloned() else {
             return;
         };
@@ -164,6 +169,11 @@ impl<'a> Difference<'a> {
     }
 }
 
+/// Returns whether a record with these lineages may store that of the volume.
+fn has_room(lineages: &BTreeMap<String, Lineage>, volume: &str) -> bool {
+    lineages.contains_key(volume) || (lineages.len() < LINEAGES_MAX && volume.len() <= NAME_BYTES_MAX)
+}
+
 /// Returns whether the node has no copy of this name. A node with very many volumes does not report the copies of all.
 fn lacks(facts: &NodeFacts, name: &str) -> bool {
     !facts.copies.contains_key(name) && !facts.volumes.contains_key(name)
@@ -175,4 +185,19 @@ fn has_deleted_copy(facts: &NodeFacts, lineage: &Lineage) -> bool {
         .copies
         .values()
         .any(|copy| copy.kind == CopyKind::Deleted && copy.lineage.includes(lineage))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_record_follows_only_the_volumes_that_it_has() {
+        let lineage = Lineage::new(gantry_model::Uid(1));
+        let full: BTreeMap<_, _> = (0..LINEAGES_MAX)
+            .map(|number| (number.to_string(), lineage.clone()))
+            .collect();
+        assert!(has_room(&full, "0") && !has_room(&full, "new"));
+        assert!(!has_room(&BTreeMap::new(), &"a".repeat(NAME_BYTES_MAX + 1)));
+    }
 }

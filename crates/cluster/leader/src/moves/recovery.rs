@@ -20,7 +20,7 @@
 
 use gantry_model::event::EventKind;
 use gantry_model::object::{Node, VolumeRecord};
-use gantry_model::volume_move::{CopyState, MovePhase, MoveReport, Origin, Transfer, VolumeMove};
+use gantry_model::volume_move::{CopyState, MOVE_REPORTS_MAX, MovePhase, MoveReport, Origin, Transfer, VolumeMove};
 use gantry_model::{ByteSize, Name, NodeId, ObjectRef, Timestamp};
 use gantry_reconcile::copies;
 use gantry_state::{NewEvent, Op, State, Transaction};
@@ -29,6 +29,12 @@ use super::{reclaim_policy, writes};
 use crate::volumes::deletion;
 
 const INTERRUPTED: &str = "it was interrupted by a recovery of the cluster";
+
+/// A node with this many running moves has no further one adopted. The other node of each move must report it, and needs room for its own.
+const RUNNING_MAX: usize = MOVE_REPORTS_MAX / 4;
+
+/// The same for all stored moves of a node, which include standby copies and the moves that have ended.
+const STORED_MAX: usize = super::ENDED_MAX + MOVE_REPORTS_MAX;
 
 /// Returns the operations that a restore adds to its first transaction: the lost history may have decided the unfinished moves and
 /// deletions, and has outdated the nodes' reports.
@@ -83,8 +89,20 @@ pub(super) fn adopt(state: &State, now: Timestamp, node: &Node) -> Option<Transa
     }
     let mut reports = node.facts.volume_moves.iter();
     let orphan = reports.find(|report| is_orphan(state, node.id, report))?;
+    if !has_room(state, node.id) {
+        return None;
+    }
     let record = record_of_orphan(state, now, &orphan.transfer)?;
     Some(writes::create(state, record))
+}
+
+/// Returns whether another move of the node may be adopted. A compromised node can invent new ones with every report.
+fn has_room(state: &State, node: NodeId) -> bool {
+    let own: Vec<&VolumeMove> = state
+        .volume_moves()
+        .filter(|record| record.transfer.role_of(node).is_some())
+        .collect();
+    own.len() < STORED_MAX && own.iter().filter(|record| record.phase.is_running()).count() < RUNNING_MAX
 }
 
 /// Returns whether the node's report is of a move that the state lacks, and that must be stored for the node to get rid of it.
@@ -233,4 +251,30 @@ fn recovered_state(state: &State, node: NodeId, record: &VolumeMove) -> Option<C
 pub(super) fn reported(state: &State, node: NodeId, record: &VolumeMove) -> Option<CopyState> {
     let report = state.move_report(node, record.id())?;
     (report.error.is_none() || report.state == CopyState::Idle).then_some(report.state)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_has_a_bounded_number_of_adopted_moves() {
+        let mut state = State::default();
+        for id in 1..=RUNNING_MAX as u64 {
+            assert!(has_room(&state, NodeId(1)));
+            let transfer = Transfer {
+                id: gantry_model::MoveId(id),
+                source: NodeId(1),
+                target: NodeId(2),
+                origin: Origin::Source,
+                names: [format!("data{id}")].into(),
+                prefixes: Default::default(),
+                adopted: Default::default(),
+            };
+            let record = record_of_orphan(&state, Timestamp(1), &transfer).unwrap();
+            let transaction = writes::create(&state, record);
+            state.apply(id, 1, &transaction);
+        }
+        assert!(!has_room(&state, NodeId(1)) && has_room(&state, NodeId(3)));
+    }
 }

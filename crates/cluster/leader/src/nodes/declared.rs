@@ -4,9 +4,10 @@
 //! running.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 
 use gantry_model::container::AttachedContainer;
-use gantry_model::object::{Availability, Node, NodeFacts};
+use gantry_model::object::{Availability, NODE_CONDITIONS_MAX, Node, NodeFacts};
 use gantry_model::{NodeId, Timestamp};
 use gantry_state::State;
 
@@ -26,10 +27,17 @@ pub(crate) fn validate(state: &State, node: &mut Node, now: Timestamp) -> Vec<St
         }
     }
     node.facts.volumes = volumes(state, node, known, now);
+    let conditions = std::mem::take(&mut node.facts.conditions);
+    node.facts.conditions = conditions.into_iter().take(NODE_CONDITIONS_MAX).collect();
+    let earlier: BTreeSet<(Ipv4Addr, &str)> = known
+        .into_iter()
+        .flat_map(|known| &known.attached)
+        .map(|container| (container.address, container.network.as_str()))
+        .collect();
     let declared = std::mem::take(&mut node.facts.attached);
     let (accepted, refused): (Vec<_>, Vec<_>) = declared
         .into_iter()
-        .partition(|container| may_attach(state, node, known, container));
+        .partition(|container| may_attach(state, node, &earlier, container));
     let refused: BTreeSet<String> = refused.into_iter().map(|container| container.network).collect();
     node.facts.attached = accepted;
     node.facts.refused_networks = refused.into_iter().collect();
@@ -70,10 +78,8 @@ fn mounted_volumes(state: &State, node: NodeId) -> BTreeSet<String> {
 
 /// A standalone container needs an address of its own node and a network that is user-defined or attachable. An accepted attachment
 /// stays valid when the network's services change.
-fn may_attach(state: &State, node: &Node, known: Option<&NodeFacts>, attached: &AttachedContainer) -> bool {
+fn may_attach(state: &State, node: &Node, earlier: &BTreeSet<(Ipv4Addr, &str)>, attached: &AttachedContainer) -> bool {
     let network = &attached.network;
-    let is_same =
-        |container: &AttachedContainer| container.network == *network && container.address == attached.address;
     let is_attachable = || {
         let mut attachments = state
             .network_users(network)
@@ -83,7 +89,7 @@ fn may_attach(state: &State, node: &Node, known: Option<&NodeFacts>, attached: &
     node.subnet
         .standalone_range()
         .is_some_and(|pool| pool.contains(attached.address))
-        && (known.is_some_and(|known| known.attached.iter().any(is_same))
+        && (earlier.contains(&(attached.address, network.as_str()))
             || state.network(network).is_some()
             || is_attachable())
 }

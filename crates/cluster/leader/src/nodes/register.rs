@@ -713,4 +713,28 @@ mod tests {
         let subnets: BTreeSet<Ipv4Net> = state.nodes().map(|node| node.subnet).collect();
         assert_eq!((state.nodes().count(), subnets.len()), (4, 4));
     }
+
+    #[test]
+    fn many_static_addresses_rewrite_their_network_once() {
+        let mut state = state();
+        let network = gantry_model::resource::ClusterNetwork {
+            subnet: Some("172.28.0.0/24".parse().expect("a network")),
+            ..Default::default()
+        };
+        let open = Resource::new(None, "open".parse().expect("a name"), Spec::Network(network));
+        write(&mut state, &Transaction::new(Timestamp(2), vec![Op::put(open)]));
+        let mut node = registered(&mut state, &node_info(1, "a"));
+        for host in 1..100_u8 {
+            node.facts.attached.push(AttachedContainer {
+                name: "box".parse().expect("a name"),
+                aliases: Vec::new(),
+                network: "open".to_string(),
+                address: [10, 128, 0, 250].into(),
+                static_address: Some([172, 28, 0, host].into()),
+            });
+        }
+        let mut transaction = Transaction::new(Timestamp(3), Vec::new());
+        crate::nodes::static_addresses::grant(&state, &mut node, &mut transaction);
+        assert_eq!(transaction.ops.len(), 1);
+    }
 }

@@ -2,10 +2,9 @@
 //!
 //! **Invariant:** a new grant rewrites its network under a precondition, so two concurrent requests for an address cannot both commit.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use gantry_model::container::AttachedContainer;
 use gantry_model::object::Node;
 use gantry_model::resource::{Kind, ResourceKey};
 use gantry_state::{Key, Op, Precondition, State, Transaction};
@@ -15,21 +14,25 @@ pub(crate) fn grant(state: &State, node: &mut Node, transaction: &mut Transactio
     let known = state
         .node(node.id)
         .map_or(&[][..], |known| known.facts.attached.as_slice());
+    let held: BTreeSet<(Ipv4Addr, &str)> = known
+        .iter()
+        .filter_map(|container| Some((container.static_address?, container.network.as_str())))
+        .collect();
+    let mut rewritten = BTreeSet::new();
     let mut refused = BTreeMap::new();
     for container in &mut node.facts.attached {
         let Some(address) = container.static_address else {
             continue;
         };
-        let is_held = |attached: &AttachedContainer| {
-            attached.static_address == Some(address) && attached.network == container.network
-        };
-        if known.iter().any(is_held) {
+        if held.contains(&(address, container.network.as_str())) {
             continue;
         }
         if let Some(reason) = refusal(state, transaction, &container.network, address) {
             container.static_address = None;
             refused.insert(address, reason);
-        } else if let Some(network) = state.resource(&ResourceKey::new(Kind::Network, "", &container.network)) {
+        } else if rewritten.insert(container.network.clone())
+            && let Some(network) = state.resource(&ResourceKey::new(Kind::Network, "", &container.network))
+        {
             let key = Key::Resource(network.key());
             let modified = state.modified(&key);
             transaction.require.push(Precondition::Unchanged { key, modified });
@@ -51,8 +54,9 @@ fn refusal(state: &State, transaction: &Transaction, network: &str, address: Ipv
     if let Some(claimant) = state.claimants_of_vip(address.into()).next() {
         return Some(format!("already used by {}", claimant.object()));
     }
+    let prefix = format!("{address}:");
     let holder = |node: &Node| {
-        if node.address.starts_with(&format!("{address}:")) {
+        if node.address.starts_with(&prefix) {
             return Some(format!("it is the address of node {}", node.name));
         }
         let mut attached = node.facts.attached.iter();

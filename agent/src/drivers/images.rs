@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
+use gantry_image_spec::summary;
 use gantry_image_store::{ImageError, ImageInfo, IncomingBlob, ManifestInfo, Store};
 use gantry_lifecycle::Failure;
 use gantry_model::limits::{IDENTIFIER_BYTES_MAX, truncate};
@@ -287,44 +288,15 @@ impl NodeImages {
             return known;
         }
         let (info, _) = self.store.manifest(digest).ok()?;
-        let facts = ManifestMetadata {
-            volumes: self.declared_volumes(digest),
-            exposed_ports: self.exposed_ports(digest),
-            labels: shortest_labels(
-                self.store
-                    .config(digest)
-                    .map(|config| config.labels)
-                    .unwrap_or_default(),
-            ),
-            ..facts_of(info)
-        };
+        let mut facts = facts_of(info);
+        if let Ok(config) = self.store.config(digest) {
+            facts.volumes = summary::volumes(config.volumes);
+            facts.exposed_ports = summary::lowest_ports(config.exposed_ports);
+            facts.labels = summary::shortest_labels(config.labels);
+        }
         let facts: api::ManifestMetadata = facts.to_proto();
         self.all_facts().insert(digest, facts.clone());
         Some(facts)
-    }
-
-    /// The lowest ports that an image declares with `EXPOSE`, among which a proxy chooses.
-    fn exposed_ports(&self, digest: Digest) -> Vec<String> {
-        let ports = self.store.config(digest).map(|config| config.exposed_ports);
-        let mut ports = Vec::from_iter(ports.unwrap_or_default());
-        // Shorter numbers are lower.
-        ports.sort_by_key(String::len);
-        let lowest = ports.iter().take(gantry_model::limits::IMAGE_PORTS_MAX);
-        lowest.map(|port| truncate_identifier(port)).collect()
-    }
-
-    /// The paths that an image declares with `VOLUME`, bounded because they are replicated. The leader only needs to know whether
-    /// one of them has no mount.
-    fn declared_volumes(&self, digest: Digest) -> Vec<String> {
-        const COUNT_MAX: usize = 32;
-        const CHARS_MAX: usize = 256;
-        let volumes = self
-            .store
-            .config(digest)
-            .map(|config| config.volumes)
-            .unwrap_or_default();
-        let cut = |path: &String| path.chars().take(CHARS_MAX).collect();
-        volumes.iter().take(COUNT_MAX).map(cut).collect()
     }
 
     /// Drops the cached metadata of images that are no longer on this node.
@@ -563,18 +535,6 @@ fn failure(reference: &str, error: ApiError) -> Failure {
         format!("{object}: {}: {}{hint}", error.object, error.reason)
     };
     Failure { reason, retryable }
-}
-
-/// Returns as many labels as may be replicated. The long ones are descriptions and metadata of tools, not settings of a proxy.
-fn shortest_labels(labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
-    let mut labels = Vec::from_iter(labels);
-    labels.sort_by_key(|(key, value)| key.len() + value.len());
-    let mut bytes = 0;
-    let fitting = labels.into_iter().take_while(|(key, value)| {
-        bytes += key.len() + value.len();
-        bytes <= gantry_model::limits::IMAGE_LABELS_BYTES_MAX
-    });
-    fitting.collect()
 }
 
 fn facts_of(info: ManifestInfo) -> ManifestMetadata {

@@ -3,6 +3,7 @@
 //! The two `Open` methods bypass tonic (see `stream`), which handles all other calls.
 
 mod hello;
+mod image_disputes;
 mod networks;
 mod open;
 mod origin;

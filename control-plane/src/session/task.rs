@@ -22,6 +22,7 @@ use gantry_rpc::task;
 use tokio::sync::{mpsc, watch};
 
 use super::hello::{parse_node_info, read_clock};
+use super::image_disputes::ImageDisputes;
 use super::relay::Origin;
 use super::stream::Incoming;
 use super::udp_heartbeat::{HeartbeatSource, UdpHeartbeats};
@@ -113,6 +114,7 @@ pub(super) fn spawn(
         due: PendingUpdate::Complete,
         inventory: None,
         deferred_inventory: None,
+        image_disputes: ImageDisputes::default(),
         origin,
         revocations_seen: admitted.revocations_seen,
         withdrawal: None,
@@ -146,6 +148,7 @@ struct SessionTask {
     inventory: Option<report::ReportedImages>,
     /// A later one that has exceeded the node's budget, with the monotonic time of its next attempt.
     deferred_inventory: Option<(internal::Inventory, DurationMs)>,
+    image_disputes: ImageDisputes,
     origin: Origin,
     /// The revision of the agent's revocation list.
     revocations_seen: u64,
@@ -555,6 +558,7 @@ impl SessionTask {
             return Ok(());
         }
         self.deferred_inventory = None;
+        self.image_disputes.update(&self.context, self.node, &inventory.images);
         let state = self.context.raft.shared_state();
         let before = self.inventory.take();
         let ops = report::inventory(&state, self.node, before.as_ref(), &inventory);

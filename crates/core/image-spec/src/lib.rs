@@ -8,6 +8,7 @@ mod config;
 mod descriptor;
 mod hashing;
 mod platform;
+pub mod summary;
 
 use serde::{Deserialize, Deserializer};
 

@@ -322,8 +322,17 @@ pub(crate) fn output_link(route: &RouteMessage) -> Option<u32> {
     })
 }
 
-/// Returns whether the error means that the next hop is not on a local link, or that the link is down.
+/// Returns whether the error means that the next hop is not on a local link, or that the link is down. Another node chooses that
+/// address, so it may also have a `prohibit` route, or be of a family that this machine has disabled.
 fn is_unreachable(error: &rtnetlink::Error) -> bool {
-    let unreachable = [Errno::ENETUNREACH, Errno::EHOSTUNREACH, Errno::EINVAL, Errno::ENETDOWN];
+    let unreachable = [
+        Errno::ENETUNREACH,
+        Errno::EHOSTUNREACH,
+        Errno::EINVAL,
+        Errno::ENETDOWN,
+        Errno::EACCES,
+        Errno::EAFNOSUPPORT,
+        Errno::EOPNOTSUPP,
+    ];
     errno(error).is_some_and(|errno| unreachable.contains(&errno))
 }

@@ -8,7 +8,8 @@ use std::net::Ipv4Addr;
 
 use gantry_model::container::AttachedContainer;
 use gantry_model::object::{Availability, NODE_CONDITIONS_MAX, Node, NodeFacts};
-use gantry_model::{NodeId, Timestamp};
+use gantry_model::system_ports::host_of;
+use gantry_model::{NodeId, Timestamp, TunnelKey};
 use gantry_state::State;
 
 /// Replaces the declared facts of `node` by the accepted ones and returns warnings for the operator.
@@ -26,6 +27,13 @@ pub(crate) fn validate(state: &State, node: &mut Node, now: Timestamp) -> Vec<St
             warnings.push("applied changed agent labels".to_string());
         }
     }
+    if let Some(owner) = owner_of_new_key(state, node, known) {
+        [node.facts.tunnel_key, node.facts.second_tunnel_key] = known.map(tunnel_keys).unwrap_or_default();
+        warnings.push(format!(
+            "ignored a WireGuard key that node {} has: reboot a cloned machine, or check whether either node is compromised",
+            owner.name
+        ));
+    }
     node.facts.volumes = volumes(state, node, known, now);
     let conditions = std::mem::take(&mut node.facts.conditions);
     node.facts.conditions = conditions.into_iter().take(NODE_CONDITIONS_MAX).collect();
@@ -42,6 +50,24 @@ pub(crate) fn validate(state: &State, node: &mut Node, now: Timestamp) -> Vec<St
     node.facts.attached = accepted;
     node.facts.refused_networks = refused.into_iter().collect();
     warnings
+}
+
+/// Returns the node that has a key which `node` newly declares. WireGuard identifies a peer by its key, so a copy would replace the owner's
+/// endpoint and subnet on every other node. A machine that joins again without a reboot still has the keys of its former node.
+fn owner_of_new_key<'a>(state: &'a State, node: &Node, known: Option<&NodeFacts>) -> Option<&'a Node> {
+    let stored = known.map(tunnel_keys).unwrap_or_default();
+    tunnel_keys(&node.facts)
+        .into_iter()
+        .filter(|key| key.is_some() && !stored.contains(key))
+        .find_map(|key| {
+            state.nodes().find(|other| {
+                tunnel_keys(&other.facts).contains(&key) && host_of(&other.address) != host_of(&node.address)
+            })
+        })
+}
+
+fn tunnel_keys(facts: &NodeFacts) -> [Option<TunnelKey>; 2] {
+    [facts.tunnel_key, facts.second_tunnel_key]
 }
 
 /// The node with the latest use of a volume gets the replicas that mount it. So a node may report a new use of a volume that another

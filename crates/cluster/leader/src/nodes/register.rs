@@ -737,4 +737,23 @@ mod tests {
         crate::nodes::static_addresses::grant(&state, &mut node, &mut transaction);
         assert_eq!(transaction.ops.len(), 1);
     }
+
+    #[test]
+    fn a_node_cannot_take_the_tunnel_key_of_another() {
+        let mut state = state();
+        let [taken, own] = [1, 2].map(|byte| Some(gantry_model::TunnelKey([byte; 32])));
+        let mut owner = node_info(1, "a");
+        owner.facts.tunnel_key = taken;
+        registered(&mut state, &owner);
+        let mut other = node_info(2, "b");
+        for (declared, expected) in [(taken, None), (own, own), (taken, own)] {
+            other.facts.tunnel_key = declared;
+            assert_eq!(registered(&mut state, &other).facts.tunnel_key, expected);
+        }
+        assert_eq!(registered(&mut state, &owner).facts.tunnel_key, taken);
+
+        owner.id = NodeId(3);
+        owner.name = "reinstalled".to_string();
+        assert_eq!(registered(&mut state, &owner).facts.tunnel_key, taken);
+    }
 }

@@ -15,8 +15,9 @@ use gantry_model::phase::{Phase, RunState};
 use gantry_model::{Name, NodeId, ReplicaId};
 use gantry_proto::api::engine_client::EngineClient;
 use gantry_proto::api::{ContainerStats, StatsContainersRequest};
-use gantry_rpc::{CheckedChannel, REPLY_BYTES_MAX, Remote};
+use gantry_rpc::{CheckedChannel, Remote};
 use gantry_state::State;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::format::Format;
@@ -29,6 +30,9 @@ const NODES_CONCURRENT_MAX: usize = 512;
 
 /// A node that takes longer is left out.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The largest summary of a node, which leaves 6 KiB for each of 5,000 pods.
+const SUMMARY_BYTES_MAX: usize = 32 << 20;
 
 /// A pod or a node.
 struct Subject {
@@ -225,19 +229,42 @@ async fn measure_node(
 /// Measures the whole machine.
 async fn sample_node(context: &Context, node: &Node) -> Result<Measured, Status> {
     let response = call_kubelet(context, (node.id, &node.address), "GET", "/stats/summary").await?;
-    let body = axum::body::to_bytes(response.into_body(), REPLY_BYTES_MAX).await;
-    let summary: Value = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
-    let number = |path| {
-        summary
-            .at(path)
-            .as_u64()
-            .ok_or_else(|| Status::internal("its summary is incomplete"))
-    };
-    let usage = Usage {
-        nanocores: number("node.cpu.usageNanoCores")?,
-        memory_bytes: number("node.memory.workingSetBytes")?,
-    };
+    let body = axum::body::to_bytes(response.into_body(), SUMMARY_BYTES_MAX).await;
+    let usage =
+        machine_usage(&body.unwrap_or_default()).ok_or_else(|| Status::internal("its summary is incomplete"))?;
     Ok(Measured::from([(String::new(), usage)]))
+}
+
+/// The part of a summary that is read. As a [`Value`], the rest could take many times its size.
+#[derive(Deserialize)]
+struct Summary {
+    node: NodeSummary,
+}
+
+#[derive(Deserialize)]
+struct NodeSummary {
+    cpu: CpuSummary,
+    memory: MemorySummary,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct CpuSummary {
+    usage_nano_cores: u64,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct MemorySummary {
+    working_set_bytes: u64,
+}
+
+fn machine_usage(summary: &[u8]) -> Option<Usage> {
+    let node = serde_json::from_slice::<Summary>(summary).ok()?.node;
+    Some(Usage {
+        nanocores: node.cpu.usage_nano_cores,
+        memory_bytes: node.memory.working_set_bytes,
+    })
 }
 
 async fn sample(context: &Context, node: &Node, containers: Vec<String>) -> Result<Measured, tonic::Status> {
@@ -289,5 +316,19 @@ fn render(resource: &ResourceType, subject: Subject, measured: &Measured, now_ms
 impl Usage {
     fn to_json(self) -> Value {
         json!({"cpu": format!("{}n", self.nanocores), "memory": format!("{}Ki", self.memory_bytes >> 10)})
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_usage_of_the_machine_is_decoded() {
+        // The number does not fit into a `Value`.
+        let summary = br#"{"pods": [1e999], "node": {"cpu": {"usageNanoCores": 1}, "memory": {"workingSetBytes": 2}}}"#;
+        let usage = machine_usage(summary).unwrap();
+        assert_eq!((usage.nanocores, usage.memory_bytes), (1, 2));
+        assert!(machine_usage(br#"{"node": {}}"#).is_none());
     }
 }

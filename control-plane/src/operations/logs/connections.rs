@@ -10,7 +10,7 @@ use gantry_model::object::Node;
 use gantry_model::{ApiError, NodeId};
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_rpc::limiter::{Reservation, Share};
-use gantry_rpc::{Channels, LOG_WINDOW_BYTES, Remote, WithLimits};
+use gantry_rpc::{Channels, LOG_WINDOW_BYTES, Remote};
 use tonic::transport::Channel;
 
 use crate::context::Context;
@@ -21,6 +21,9 @@ const CONNECTION_BYTES: usize = 64 << 10;
 
 /// The flow control window of one log, and the decoder's buffer.
 const STREAM_BYTES: usize = LOG_WINDOW_BYTES as usize + (16 << 10);
+
+/// The largest record that a node may send. A shim splits lines at 16 KiB, and a request holds a record of each of its logs.
+const RECORD_BYTES_MAX: usize = 128 << 10;
 
 /// One connection per node, each counted against the caller's share.
 pub(super) struct Connections {
@@ -61,6 +64,7 @@ impl Connections {
             _connection: connection,
             _stream: stream,
         };
-        Ok((NodeAgentClient::new(channel).with_limits(), memory))
+        let client = NodeAgentClient::new(channel).max_decoding_message_size(RECORD_BYTES_MAX);
+        Ok((client, memory))
     }
 }

@@ -30,6 +30,9 @@ use hyper::HeaderMap;
 use super::identity::Credential;
 use crate::context::Context;
 
+/// The most resources of an agent's request that are considered. A path of the kubelet has up to two.
+const ALTERNATIVES_MAX: usize = 8;
+
 /// An allowed scrape.
 struct Allowed {
     visibility: Visibility,
@@ -52,14 +55,7 @@ pub fn authorize_agent_scrape(
 ) -> AuthorizeScrapeReply {
     let state = context.raft.state();
     let name = state.node(node).map_or("", |node| node.name.as_str());
-    let mut alternatives = Vec::new();
-    for resource in &request.resources {
-        alternatives.push(Attributes {
-            // Kubernetes' core group.
-            api_group: String::new(),
-            ..Attributes::new(verb::GET, resource, Scope::Cluster).named(name)
-        });
-    }
+    let alternatives = alternatives_of(&request.resources, name);
     let credential = match AccessSecret::parse(&request.token) {
         Some(secret) => Some(Credential::Bearer(secret)),
         None => AccountToken::parse(&request.token).map(Credential::Account),
@@ -78,6 +74,19 @@ pub fn authorize_agent_scrape(
         Err(Refusal::Unauthenticated(_) | Refusal::Unavailable(_)) => {}
     }
     reply
+}
+
+/// Returns the permissions to get these resources of a node.
+fn alternatives_of(resources: &[String], node_name: &str) -> Vec<Attributes> {
+    let mut alternatives = Vec::new();
+    for resource in resources.iter().take(ALTERNATIVES_MAX) {
+        alternatives.push(Attributes {
+            // Kubernetes' core group.
+            api_group: String::new(),
+            ..Attributes::new(verb::GET, resource, Scope::Cluster).named(node_name)
+        });
+    }
+    alternatives
 }
 
 /// Returns the visibility and when the credential expires, or audits the denial. One of the `alternatives`, if there are any, is
@@ -153,4 +162,15 @@ fn visibility(state: &State, principal: &Principal, alternatives: &[Attributes])
 
 fn get_metrics(scope: Scope) -> Attributes {
     Attributes::new(verb::GET, resource::METRICS, scope)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_has_a_bounded_number_of_permissions_checked() {
+        let resources = vec!["nodes/metrics".to_string(); 1000];
+        assert_eq!(alternatives_of(&resources, "alpha").len(), ALTERNATIVES_MAX);
+    }
 }

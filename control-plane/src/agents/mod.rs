@@ -5,6 +5,7 @@
 pub mod client;
 pub mod image_resolver;
 pub mod node_images;
+pub mod node_queues;
 pub mod node_volumes;
 pub mod replica_connection;
 pub mod reverse_tunnel;

@@ -1,10 +1,9 @@
 //! Has the nodes delete and rename volumes, and remove expendable copies. `gantry_leader::volumes` decides each step.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
+use futures::FutureExt;
 use gantry_leader::admission::Decision;
 use gantry_leader::volumes::deletion::{self, Step};
 use gantry_leader::volumes::renaming;
@@ -16,7 +15,8 @@ use gantry_model::{ApiError, NodeId, ObjectRef, Timestamp};
 use gantry_proto::internal::RenameVolumeRequest;
 use gantry_state::{NewEvent, State, Transaction};
 
-use crate::agents::node_volumes::{self, CONCURRENT_NODES_MAX};
+use crate::agents::node_queues::NodeQueues;
+use crate::agents::node_volumes;
 use crate::context::Context;
 use crate::context::retries::Retries;
 use crate::context::watch_engine::until_newer;
@@ -27,8 +27,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between searches for expendable copies, each of which reads the copies of all nodes.
 const PURGE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Number of copies that are removed after one such search.
+/// Number of copies that are removed from each node after one such search.
 const PURGE_BATCH: usize = 32;
+
+/// Time for the removals of one node in one round, which covers the timeouts of one removal. The node decides how many copies it has.
+const NODE_TIME_MAX: Duration = Duration::from_secs(90);
 
 /// Number of poll intervals for which a node's report of a removal is awaited.
 const REPORT_POLLS_MAX: usize = 50;
@@ -49,11 +52,13 @@ async fn delete_volumes(context: &Context) {
     loop {
         let needed = next_needed(context, &mut idle_at, due_deletions).await;
         let due = retries.due(needed, record_key, context.env.as_ref());
-        let results = futures::stream::iter(by_node(due))
-            .map(|(_, records)| advance_all(context, records))
-            .buffer_unordered(CONCURRENT_NODES_MAX);
-        let failed: Vec<Vec<String>> = results.collect().await;
-        for key in failed.concat() {
+        let mut queues = NodeQueues::new();
+        for record in &due {
+            queues.push(record.node, record_key(record), advance(context, record).boxed());
+        }
+        let failures = queues.run(NODE_TIME_MAX).await;
+        for (key, error) in failures {
+            tracing::warn!(%error, volume = key, "failed to remove a deleted volume; retrying");
             retries.postpone(key, context.env.as_ref());
         }
     }
@@ -130,20 +135,24 @@ async fn purge_copies(context: &Context) {
         tokio::time::sleep(PURGE_INTERVAL).await;
         let now = context.clock_history.load().now_for(COPY_RETENTION);
         let needed = retention::expendable(&context.raft.state(), now);
-        let due = retries.due(needed, copy_key, context.env.as_ref());
-        for batch in due.chunks(PURGE_BATCH) {
-            let Ok(state) = context.raft.linearizable().await else {
-                break;
-            };
-            let mut current = retention::expendable(&state, now);
-            current.retain(|copy| batch.contains(copy));
-            drop(state);
-            for copy in &current {
-                if let Err(error) = purge(context, copy).await {
-                    tracing::warn!(%error, copy = copy.name, "failed to remove the copy of a volume; retrying");
-                    retries.postpone(copy_key(copy), context.env.as_ref());
-                }
+        if retries.due(needed, copy_key, context.env.as_ref()).is_empty() {
+            continue;
+        }
+        let Ok(state) = context.raft.linearizable().await else {
+            continue;
+        };
+        let due = retries.due(retention::expendable(&state, now), copy_key, context.env.as_ref());
+        drop(state);
+        let mut queues = NodeQueues::new();
+        for copy in &due {
+            if queues.count(copy.node) < PURGE_BATCH {
+                queues.push(copy.node, copy_key(copy), purge(context, copy).boxed());
             }
+        }
+        let failures = queues.run(NODE_TIME_MAX).await;
+        for ((node, name), error) in failures {
+            tracing::warn!(%error, copy = name, "failed to remove the copy of a volume; retrying");
+            retries.postpone((node, name), context.env.as_ref());
         }
     }
 }
@@ -177,26 +186,6 @@ async fn purge(context: &Context, copy: &Expendable) -> Result<(), ApiError> {
 fn due_deletions(state: &State) -> Vec<VolumeRecord> {
     let is_due = |record: &&VolumeRecord| deletion::next_step(state, record) != Step::Wait;
     state.deleted_volumes().filter(is_due).cloned().collect()
-}
-
-fn by_node(records: Vec<VolumeRecord>) -> BTreeMap<NodeId, Vec<VolumeRecord>> {
-    let mut groups: BTreeMap<NodeId, Vec<VolumeRecord>> = BTreeMap::new();
-    for record in records {
-        groups.entry(record.node).or_default().push(record);
-    }
-    groups
-}
-
-/// Advances the deletions of one node, and returns the keys of those that failed.
-async fn advance_all(context: &Context, records: Vec<VolumeRecord>) -> Vec<String> {
-    let mut failed = Vec::new();
-    for record in records {
-        if let Err(error) = advance(context, &record).await {
-            tracing::warn!(%error, volume = record.key, "failed to remove a deleted volume; retrying");
-            failed.push(record.key);
-        }
-    }
-    failed
 }
 
 async fn advance(context: &Context, record: &VolumeRecord) -> Result<(), ApiError> {

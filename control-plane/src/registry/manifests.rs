@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures::TryStreamExt;
+use futures::{FutureExt, TryStreamExt};
 use gantry_leader::{admission, catalog};
 use gantry_model::limits::{MANIFEST_BYTES_MAX, MANIFEST_REFERENCES_MAX};
 use gantry_model::object::{ImageRecord, Node, NodeStatus, RepositoryManifest, TagRecord};
-use gantry_model::{Digest, ErrorCode};
+use gantry_model::{ApiError, Digest, ErrorCode};
 use gantry_proto::api::{ImageInfo, RemoveImageRequest};
 use gantry_proto::internal::PutManifestRequest;
 use gantry_registry_server::{
@@ -24,6 +25,7 @@ use super::uploads::{put, unchanged, unlink_blob};
 use super::{Registry, grants, transfer, unknown_manifest};
 use crate::agents::client::{agent, node_error};
 use crate::agents::node_images::record_of;
+use crate::agents::node_queues::NodeQueues;
 
 /// Size limit of the manifest cache. Manifests are immutable, so entries never become stale.
 const CACHE_BYTES_MAX: usize = 32 << 20;
@@ -33,6 +35,9 @@ const REFERRER_BYTES_MAX: usize = 16 << 20;
 
 /// What a parsed annotation takes apart from its text: two strings, their allocations and their place in a map.
 const ANNOTATION_OVERHEAD_BYTES: usize = 128;
+
+/// Time for one node to remove the tags of a deleted manifest.
+const UNTAG_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Cache of manifests by digest.
 #[derive(Default)]
@@ -400,18 +405,25 @@ impl Registry {
 
     /// Removes the tags from the nodes that hold the image.
     async fn untag_on_nodes(&self, state: &State, tags: &[TagRecord]) {
+        let mut queues = NodeQueues::new();
         for tag in tags {
             let nodes = state.image(&tag.digest).into_iter().flat_map(|image| &image.nodes);
             let ready = nodes.filter_map(|id| state.node(*id));
             for node in ready.filter(|node| node.status == NodeStatus::Ready) {
-                let request = RemoveImageRequest {
-                    image: tag.reference.clone(),
-                    force: false,
-                };
-                // Most nodes hold the image untagged, so errors are expected.
-                let _ = agent(&self.context, node).remove_image(request).await;
+                queues.push(node.id, (), self.untag_on(node, tag).boxed());
             }
         }
+        // Most nodes hold the image untagged, so errors are expected.
+        queues.run(UNTAG_TIMEOUT).await;
+    }
+
+    async fn untag_on(&self, node: &Node, tag: &TagRecord) -> Result<(), ApiError> {
+        let request = RemoveImageRequest {
+            image: tag.reference.clone(),
+            force: false,
+        };
+        let removed = agent(&self.context, node).remove_image(request).await;
+        removed.map(drop).map_err(|status| node_error(&status, node))
     }
 }
 

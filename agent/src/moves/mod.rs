@@ -53,6 +53,9 @@ const RETRY_DELAY: DurationMs = DurationMs::secs(5);
 /// Maximum length of a reported error, which is stored in the cluster's state.
 const ERROR_BYTES_MAX: usize = 1024;
 
+/// Calls of a move's target that read this node's disk at a time. A target makes one, and its last one may not have ended here yet.
+const CALLS_PER_MOVE_MAX: usize = 2;
+
 /// Carries out the moves from and to this node.
 #[derive(Clone)]
 pub(crate) struct Moves {
@@ -75,6 +78,8 @@ pub(crate) struct Moves {
     /// The volumes whose backup or check is running or waits for a slot, each with the token that cancels it.
     backing_up: watch::Sender<BTreeMap<String, CancellationToken>>,
     backup_slots: Arc<Turns>,
+    /// By move. Each call occupies a blocking thread for as long as the target likes.
+    target_calls: Arc<Turns>,
     readers: readers::Readers,
     /// Restores do not wait for the listings that any editor can request.
     restore_readers: readers::Readers,
@@ -127,6 +132,7 @@ impl Moves {
             listing: Arc::default(),
             backing_up: watch::Sender::default(),
             backup_slots: Arc::new(Turns::new(NODE_BACKUPS_MAX, NAMESPACE_BACKUPS_MAX)),
+            target_calls: Arc::new(Turns::per_user(CALLS_PER_MOVE_MAX)),
             readers: readers::Readers::default(),
             restore_readers: readers::Readers::default(),
             shutdown,

@@ -13,6 +13,7 @@ use gantry_proto::api::Chunk;
 use gantry_proto::internal::pull_volume_request::Piece;
 use gantry_proto::internal::{DescribeMoveReply, DescribeMoveRequest, MovedVolume, PullVolumeRequest};
 use gantry_rpc::task;
+use gantry_rpc::turns::Turn;
 use gantry_volume_sync::{Control, Pass, SendOptions};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -192,6 +193,13 @@ impl Moves {
         })?
     }
 
+    /// Like [`Self::admit`], and waits for one of the move's turns. Only its target gets one, and the phase may change meanwhile.
+    async fn admit_in_turn(&self, access: &Access) -> Result<(MoveAssignment, Turn), ApiError> {
+        self.admit(access).await?;
+        let turn = self.target_calls.acquire(&access.id.to_string()).await;
+        Ok((self.admit(access).await?, turn))
+    }
+
     /// Serves `NodeAgent.DescribeMove` to an agent.
     pub(crate) async fn describe(
         &self,
@@ -203,7 +211,8 @@ impl Moves {
             id: MoveId(request.move_id),
             is_final: request.is_final,
         };
-        let transfer = self.admit(&access).await?.transfer;
+        let (assignment, _turn) = self.admit_in_turn(&access).await?;
+        let transfer = assignment.transfer;
         if !request.is_final {
             self.await_next_freeze(transfer.id).await;
         }
@@ -248,7 +257,7 @@ impl Moves {
             id: MoveId(start.move_id),
             is_final: start.is_final,
         };
-        let assignment = self.admit(&access).await?;
+        let (assignment, turn) = self.admit_in_turn(&access).await?;
         if !self.plain_volumes(&assignment.transfer).await?.contains(&start.volume) {
             return Err(denied(
                 access.id,
@@ -274,7 +283,10 @@ impl Moves {
         let data = self.store.volume(&start.volume).join("_data");
         task::spawn(async move {
             let _guard = cancel.clone().drop_guard();
-            let send = move |control: &Control| gantry_volume_sync::send(stream, &data, &options, control);
+            let send = move |control: &Control| {
+                let _turn = turn;
+                gantry_volume_sync::send(stream, &data, &options, control)
+            };
             tokio::select! {
                 // The target receives the error too, and reports it.
                 sent = controlled(Control::default(), &cancel, send) => drop(sent),

@@ -286,4 +286,30 @@ mod tests {
         assert_eq!(state.image(&digest.to_string()).unwrap().manifest, real);
         assert_eq!(disputed(&state, &report(digest, &real)), None);
     }
+
+    #[test]
+    fn an_index_is_disputed_by_its_members_and_corrected_only_by_a_holder() {
+        let index = serde_json::json!({"manifests": [{"digest": digest_of(b"member")}]}).to_string();
+        let digest = digest_of(index.as_bytes());
+        let mut metadata = describe(index.as_bytes()).unwrap();
+        assert_eq!(metadata.manifests, [digest_of(b"member")]);
+        let mut state = State::default();
+        assert_eq!(disputed(&state, &report(digest, &metadata)), None);
+
+        let node = NodeId(1);
+        let image = Box::new(record_of(&report(digest, &metadata), node).unwrap());
+        state.apply(
+            1,
+            1,
+            &Transaction::new(Timestamp(1), vec![Op::AddImageLocation { image, node }]),
+        );
+        metadata.volumes.push("/data".to_string());
+        assert_eq!(disputed(&state, &report(digest, &metadata)), None);
+        metadata.manifests.clear();
+        assert_eq!(disputed(&state, &report(digest, &metadata)), Some(digest));
+        for (sender, writes) in [(node, 1), (NodeId(2), 0)] {
+            let transaction = correction(&state, Timestamp(2), sender, digest, &metadata).unwrap();
+            assert_eq!(transaction.ops.len(), writes);
+        }
+    }
 }

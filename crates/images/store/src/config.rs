@@ -10,7 +10,7 @@ use serde_json::{Map, json};
 
 use crate::document::{invalid, json as parse_json, to_json};
 use crate::error::Result;
-use crate::limits::IMAGE_VOLUMES_MAX;
+use crate::limits::CONFIG_VOLUMES_MAX;
 
 /// The configuration of an image (OCI image specification, with Docker's health check, shell and build triggers).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,10 +91,10 @@ impl ImageConfig {
             ));
         }
         let RawConfig { config, rootfs, .. } = raw;
-        if config.volumes.len() > IMAGE_VOLUMES_MAX {
+        if config.volumes.len() > CONFIG_VOLUMES_MAX {
             return Err(invalid(
                 document,
-                format!("declares more than {IMAGE_VOLUMES_MAX} volumes"),
+                format!("declares more than {CONFIG_VOLUMES_MAX} volumes"),
             ));
         }
         let with_protocol = |port: String| {

@@ -10,7 +10,7 @@ pub const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
 /// Dockerfile with 20,000 instructions fits.
 pub const DOCUMENT_STRUCTURE_BYTES_MAX: u64 = 16 << 20;
 /// Maximum number of `VOLUME` paths in an image. The agent creates and mounts a volume for each.
-pub const IMAGE_VOLUMES_MAX: usize = 256;
+pub const CONFIG_VOLUMES_MAX: usize = 256;
 /// Maximum number of layers in an image. Overlayfs supports 500 lower layers (`OVL_MAX_STACK`).
 pub const IMAGE_LAYERS_MAX: usize = 500;
 /// Maximum nesting depth of indexes. Legitimate images have one or two levels.

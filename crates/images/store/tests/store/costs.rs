@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use gantry_image_store::limits::IMAGE_VOLUMES_MAX;
+use gantry_image_store::limits::CONFIG_VOLUMES_MAX;
 use gantry_image_store::{ImageError, ManifestInfo};
 use gantry_model::limits::{IDENTIFIER_BYTES_MAX, MANIFEST_REFERENCES_MAX};
 use gantry_model::{Digest, DurationMs};
@@ -75,7 +75,7 @@ fn the_catalog_keeps_no_long_text_of_a_config() {
 fn the_values_and_volumes_of_a_config_are_limited() {
     let values = vec![json!({}); 50_000];
     assert_refused(&archive_of(json!({"history": values}), 1), "too many JSON values");
-    let volumes: Value = (0..=IMAGE_VOLUMES_MAX)
+    let volumes: Value = (0..=CONFIG_VOLUMES_MAX)
         .map(|number| (format!("/{number}"), json!({})))
         .collect();
     assert_refused(&archive_of(json!({"config": {"Volumes": volumes}}), 1), "volumes");

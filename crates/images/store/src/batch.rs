@@ -103,6 +103,8 @@ impl<'a> Batch<'a> {
     pub(crate) fn commit(mut self, images: Vec<NewImage>) -> Result<Vec<ImageInfo>> {
         let mut entries = Entries::default();
         for image in &images {
+            let store = self.store;
+            let _slot = store.parse_slots.acquire();
             self.register(image.manifest, image, INDEX_DEPTH_MAX, &mut entries)?;
         }
         self.store.update(|catalog| {

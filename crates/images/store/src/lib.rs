@@ -36,6 +36,7 @@ mod lower_dirs;
 mod manifests;
 mod meter;
 mod open_uploads;
+mod parse_slots;
 mod pipeline;
 mod possession;
 mod push_compression;

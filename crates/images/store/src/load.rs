@@ -110,6 +110,7 @@ impl Store {
     fn read_archive(&self, source: impl Read, sender: Sender) -> Result<(Batch<'_>, Vec<NewImage>)> {
         let files = self.stage_archive(source, sender)?;
         let mut batch = Batch::new(self);
+        let _slot = self.parse_slots.acquire();
         let docker = match files.get("manifest.json") {
             Some(file) => json::<Vec<DockerImage>>("manifest.json", &file.read_document("manifest.json")?)?,
             None => Vec::new(),

@@ -38,6 +38,7 @@ use crate::incoming::IncomingBlob;
 use crate::keyed_lock::KeyedLock;
 use crate::lease::{GcNode, Lease, Leases};
 use crate::open_uploads::Uploads;
+use crate::parse_slots::ParseSlots;
 use crate::recent_deltas::RecentDeltas;
 
 /// Replaces the boot ID in the marker of a layer that is durable, but whose files [`Store::sync_layers`] has yet to hash.
@@ -136,6 +137,7 @@ pub struct Store {
     /// Layers being unpacked, committed or compressed, by chain ID. Acquired after `blob_locks` when both are needed. The
     /// locks are separate because an uncompressed base layer has the same blob digest and chain ID.
     pub(crate) layer_locks: KeyedLock,
+    pub(crate) parse_slots: ParseSlots,
     pub(crate) uploads: Uploads,
     pub(crate) compressed_blobs: Mutex<CompressedBlobs>,
     pub(crate) deltas: RecentDeltas,
@@ -195,6 +197,7 @@ impl Store {
             }),
             blob_locks: KeyedLock::default(),
             layer_locks: KeyedLock::default(),
+            parse_slots: ParseSlots::default(),
             uploads: Uploads::default(),
             compressed_blobs: Mutex::default(),
             deltas: RecentDeltas::default(),
@@ -395,6 +398,7 @@ impl Store {
         if self.blobs.size(digest).is_none() {
             return Ok(vec![Descriptor::of_manifest(digest)]);
         }
+        let _slot = self.parse_slots.acquire();
         let named: Vec<Descriptor> = match Document::parse(digest, &self.blobs.read_document(digest)?)? {
             Document::Manifest(manifest) => manifest.blobs().cloned().collect(),
             Document::Index(index) => index.manifests,

@@ -235,8 +235,15 @@ impl Catalog {
             .map(|digest| GcNode::Manifest(*digest))
     }
 
-    /// Returns the dependencies of an image (blobs and layers) or index (present children), plus its referrers.
+    /// Returns the [`Self::parts`] of an image or index, plus its referrers, for which it scans the catalog.
     pub(crate) fn dependencies(&self, digest: Digest) -> Vec<GcNode> {
+        let mut nodes = self.parts(digest);
+        nodes.extend(self.referrers(digest).map(GcNode::Manifest));
+        nodes
+    }
+
+    /// Returns the blobs and layers of an image, or the blob and the present children of an index.
+    pub(crate) fn parts(&self, digest: Digest) -> Vec<GcNode> {
         let mut needs = vec![GcNode::Blob(digest)];
         if let Some(entry) = self.images.get(&digest) {
             needs.extend(entry.blobs(digest).map(GcNode::Blob));
@@ -246,7 +253,6 @@ impl Catalog {
             let local = index.manifests.iter().filter(|child| self.contains(**child));
             needs.extend(local.copied().map(GcNode::Manifest));
         }
-        needs.extend(self.referrers(digest).map(GcNode::Manifest));
         needs
     }
 

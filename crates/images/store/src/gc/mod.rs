@@ -184,9 +184,9 @@ impl Store {
     /// Returns the size of the blobs that `images` reference in the old catalog and that nothing references in the new
     /// one.
     fn reclaimable_size(&self, images: &[Digest], now: &Catalog, after: &Catalog) -> ByteSize {
-        let needed: BTreeSet<GcNode> = images.iter().flat_map(|image| now.dependencies(*image)).collect();
+        let needed: BTreeSet<GcNode> = images.iter().flat_map(|image| now.parts(*image)).collect();
         let kept = after.images.keys().chain(after.indexes.keys());
-        let kept: BTreeSet<GcNode> = kept.flat_map(|image| after.dependencies(*image)).collect();
+        let kept: BTreeSet<GcNode> = kept.flat_map(|image| after.parts(*image)).collect();
         let size = |node: &GcNode| match node {
             GcNode::Blob(digest) => self.blobs.size(*digest).unwrap_or(0),
             GcNode::Layer(_) | GcNode::Manifest(_) => 0,
@@ -228,8 +228,10 @@ impl Store {
             let held = self.leases.lock();
             let roots = held.roots.values().flatten().copied();
             let roots = roots.chain(state.catalog.nodes()).chain(state.pinned_nodes());
-            let live = mark(roots, held.leases.values(), self.env.now(), |node| {
-                self.edges(&state.catalog, node)
+            let live = mark(roots, held.leases.values(), self.env.now(), |node| match node {
+                // Referrers are roots anyway, and finding them would take quadratic time under the locks.
+                GcNode::Manifest(digest) => state.catalog.parts(digest),
+                GcNode::Blob(_) | GcNode::Layer(_) => self.edges(&state.catalog, node),
             });
             for node in candidates.difference(&live) {
                 match node {

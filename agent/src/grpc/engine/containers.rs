@@ -309,7 +309,11 @@ pub(super) async fn prune(
     let filters = filters(service, &request.filters).await?;
     let before = super::files::written_bytes(service).await;
     let removed = service.engine.prune(&filters).await?;
-    let freed = removed.iter().filter_map(|id| before.get(id)).sum();
+    let freed = removed
+        .iter()
+        .filter_map(|id| before.get(id))
+        .copied()
+        .fold(0, u64::saturating_add);
     service.engine.context().journal.emit_prune(Subject::Container, freed);
     Ok(PruneContainersReply {
         removed: removed.iter().map(ToString::to_string).collect(),

@@ -402,18 +402,24 @@ pub(super) async fn disk_usage(service: &NodeService) -> Result<api::DiskUsageRe
         .await?;
     let written = super::files::written_bytes(service).await;
     let replicas = super::files::replica_bytes(service).await?;
-    let replicas_size: u64 = replicas.iter().sum();
+    let replicas_size: u64 = replicas.iter().copied().fold(0, u64::saturating_add);
     let containers = service.engine.records();
     let size = |only_stopped: bool| -> u64 {
         let counted = containers
             .iter()
             .filter(|record| !only_stopped || record.lifecycle.is_stopped());
-        counted.filter_map(|record| written.get(&record.id)).sum()
+        counted
+            .filter_map(|record| written.get(&record.id))
+            .copied()
+            .fold(0, u64::saturating_add)
     };
     let volumes = super::volumes::all(service, true).await?;
     let volumes_size = |unused: bool| -> u64 {
         let counted = volumes.iter().filter(|volume| !unused || volume.users.is_empty());
-        counted.filter_map(|volume| volume.size).map(|size| size.0).sum()
+        counted
+            .filter_map(|volume| volume.size)
+            .map(|size| size.0)
+            .fold(0, u64::saturating_add)
     };
     let images = usage.images.iter().map(|image| api::ImageUsage {
         digest: image.digest.to_string(),
@@ -433,7 +439,7 @@ pub(super) async fn disk_usage(service: &NodeService) -> Result<api::DiskUsageRe
         others_bytes: usage.others.to_proto(),
         garbage_bytes: usage.garbage.0,
         containers: (containers.len() + replicas.len()) as u64,
-        containers_bytes: size(false) + replicas_size,
+        containers_bytes: size(false).saturating_add(replicas_size),
         replicas_bytes: replicas_size,
         containers_reclaimable_bytes: size(true),
         volumes: volumes.len() as u64,
@@ -521,7 +527,7 @@ async fn shrink_build_cache(service: &NodeService, policy: GcPolicy) -> Result<(
                 }
                 let pruned = builder.prune(age, false).map_err(cache)?;
                 steps += pruned.removed.len();
-                freed += pruned.freed;
+                freed = freed.saturating_add(pruned.freed);
                 // The pruned records' layers are now unreferenced.
                 store.prune_layers()?;
             }

@@ -315,7 +315,7 @@ pub(super) async fn prune(service: &NodeService, request: &PruneVolumesRequest) 
             let copy = delete(service, volume.name.clone()).await?;
             if let Some(copy) = copy.filter(|_| request.now) {
                 service.volumes.purge(copy).await?;
-                reply.freed_bytes += volume.size.unwrap_or_default().0;
+                reply.freed_bytes = reply.freed_bytes.saturating_add(volume.size.unwrap_or_default().0);
             }
             reply.removed.push(volume.name);
         }

@@ -175,9 +175,11 @@ impl Builder {
     pub fn prune_except(&self, kept: &BTreeSet<Digest>, unused_for: DurationMs, dry_run: bool) -> Result<PrunedCache> {
         let env = &*self.config.env;
         let pruned = self.cache.prune(kept, unused_for, env, dry_run)?;
-        let mut freed = pruned.freed + self.contents.prune(unused_for, env, dry_run)?;
+        let mut freed = pruned
+            .freed
+            .saturating_add(self.contents.prune(unused_for, env, dry_run)?);
         if unused_for.0 == 0 {
-            freed += self.cache_mounts.prune(dry_run)?;
+            freed = freed.saturating_add(self.cache_mounts.prune(dry_run)?);
         }
         if !dry_run {
             self.cache.publish_roots(&self.config.store)?;

@@ -213,7 +213,7 @@ impl Cache {
             .collect();
         for key in old {
             let Some(record) = records.get(&key) else { continue };
-            pruned.freed += record.size;
+            pruned.freed = pruned.freed.saturating_add(record.size);
             pruned.removed.push(record.description.clone());
             if !dry_run {
                 remove(&self.path("records", key))?;

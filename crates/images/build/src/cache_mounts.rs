@@ -86,7 +86,7 @@ impl CacheMounts {
             if in_use.contains(&path) {
                 continue;
             }
-            freed += size_bytes(&path);
+            freed = size_bytes(&path).saturating_add(freed);
             if !dry_run {
                 gantry_sys::tree::remove_all(&path).map_err(BuildError::io("remove", &path))?;
             }

@@ -305,7 +305,7 @@ impl<W: Write> TarWalker<W> {
         }
         let (xattrs, _) = self.attributes(path, found)?;
         let size = found.stat.st_size as u64;
-        self.extent.bytes += size;
+        self.extent.bytes = self.extent.bytes.saturating_add(size);
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let opened = openat(&found.parent, found.name(), flags, Mode::empty());
         let mut file = File::from(opened.map_err(|error| self.io_error("open", path, error))?);

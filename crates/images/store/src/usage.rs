@@ -57,7 +57,13 @@ impl Store {
     pub fn usage(&self, in_use: &BTreeSet<Digest>) -> Result<StoreUsage> {
         let all_nodes = self.all_nodes()?;
         let sizes: BTreeMap<GcNode, u64> = all_nodes.into_iter().map(|node| (node, self.node_size(node))).collect();
-        let size_of_nodes = |nodes: &BTreeSet<GcNode>| -> u64 { nodes.iter().filter_map(|node| sizes.get(node)).sum() };
+        let size_of_nodes = |nodes: &BTreeSet<GcNode>| -> u64 {
+            nodes
+                .iter()
+                .filter_map(|node| sizes.get(node))
+                .copied()
+                .fold(0, u64::saturating_add)
+        };
         let reachable_from = |roots: &mut dyn Iterator<Item = GcNode>| {
             let state = self.state();
             mark(roots, [], Timestamp(0), |node| self.edges(&state.catalog, node))
@@ -98,7 +104,7 @@ impl Store {
         usage.images_reclaimable = ByteSize(size_of_nodes(&of_images.difference(&of_used).copied().collect()));
         let layers = sizes.iter().filter(|(node, _)| matches!(node, GcNode::Layer(_)));
         usage.layers = layers.clone().count() as u64;
-        usage.layers_size = ByteSize(layers.map(|(_, size)| size).sum());
+        usage.layers_size = ByteSize(layers.map(|(_, size)| *size).fold(0, u64::saturating_add));
         let mut known = of_images;
         for (owner, roots) in self.root_sets() {
             let nodes = reachable_from(&mut roots.into_iter());
@@ -111,9 +117,9 @@ impl Store {
         let garbage: u64 = sizes
             .iter()
             .filter(|(node, _)| !known.contains(node))
-            .map(|(_, size)| size)
-            .sum();
-        usage.garbage = ByteSize(garbage + self.blobs.partials_size()?);
+            .map(|(_, size)| *size)
+            .fold(0, u64::saturating_add);
+        usage.garbage = ByteSize(garbage) + ByteSize(self.blobs.partials_size()?);
         Ok(usage)
     }
 

@@ -41,7 +41,7 @@ use super::{
 use crate::config::AgentConfig;
 use crate::data_dir::trash::Trash;
 use crate::host::descriptor::register_fd;
-use crate::host::{blocking, on_own_thread};
+use crate::host::{blocking, blocking_in_start_turn, on_own_thread};
 
 /// Launches and controls containers through shims.
 #[derive(Clone)]
@@ -621,11 +621,19 @@ impl Runtime for Containers {
         let names = launch.mounts.iter().filter_map(volumes::name_of).collect();
         let claim = self.exclude_freezes(launch.id, names).await;
         let inner = Arc::clone(&self.inner);
+        let may_populate = launch
+            .mounts
+            .iter()
+            .any(|mount| matches!(mount.source, ReadySource::Volume { no_copy: false, .. }));
+        let namespace = launch.namespace.clone();
         let start = move || {
             let _claim = claim;
             inner.launch(&launch, attempt)
         };
-        let launched = blocking(start).await;
+        let launched = match namespace {
+            Some(namespace) if may_populate => blocking_in_start_turn(namespace.as_str(), start).await,
+            _ => blocking(start).await,
+        };
         // Prewarm in the background.
         let inner = Arc::clone(&self.inner);
         drop(task::spawn_blocking(move || inner.prewarm_shim()));

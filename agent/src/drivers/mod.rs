@@ -112,6 +112,8 @@ pub struct LaunchSpec {
     pub id: ReplicaId,
     /// Human-readable name.
     pub name: String,
+    /// The namespace of a replica.
+    pub namespace: Option<Name>,
     /// The container spec, with templates expanded.
     pub container: ContainerSpec,
     /// Resource limits and reservations.

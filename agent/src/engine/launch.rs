@@ -88,6 +88,7 @@ pub(super) async fn launch(
     let launch = LaunchSpec {
         id: record.id,
         name: record.object(),
+        namespace: None,
         container: record.spec.container.clone(),
         resources: record.spec.resources.clone(),
         image: image.clone(),
@@ -133,6 +134,7 @@ pub(super) async fn rootfs_spec(context: &EngineContext, mut record: Record) -> 
     Ok(LaunchSpec {
         id: record.id,
         name: record.object(),
+        namespace: None,
         container: record.spec.container,
         resources: record.spec.resources,
         image,

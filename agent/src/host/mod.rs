@@ -13,4 +13,4 @@ mod threads;
 pub(crate) mod worker;
 
 pub(crate) use chunk_reader::ChunkReader;
-pub(crate) use threads::{blocking, blocking_in_turn, on_own_thread};
+pub(crate) use threads::{blocking, blocking_in_start_turn, blocking_in_turn, on_own_thread};

@@ -4,11 +4,13 @@ use std::any::Any;
 use std::io;
 use std::sync::LazyLock;
 
-use gantry_rpc::turns::Turns;
+use gantry_rpc::turns::{Turn, Turns};
 use tokio::sync::oneshot;
 
 /// Threads of the blocking pool that one namespace may occupy with one kind of work.
 const THREADS_PER_NAMESPACE_MAX: usize = 4;
+/// Those for its starts. There are more, because most of them only find that a volume needs no work.
+const START_THREADS_PER_NAMESPACE_MAX: usize = 32;
 
 /// Runs an operation on the blocking thread pool.
 pub(crate) async fn blocking<T: Send + 'static>(operation: impl FnOnce() -> T + Send + 'static) -> T {
@@ -26,7 +28,19 @@ pub(crate) async fn blocking_in_turn<T: Send + 'static>(
 ) -> T {
     static TURNS: LazyLock<Turns> = LazyLock::new(|| Turns::per_user(THREADS_PER_NAMESPACE_MAX));
     let key = format!("{kind}/{namespace}");
-    let turn = TURNS.acquire(&key).await;
+    blocking_with(TURNS.acquire(&key).await, operation).await
+}
+
+/// Like [`blocking_in_turn`], for a step of a start that populates a volume or changes its group.
+pub(crate) async fn blocking_in_start_turn<T: Send + 'static>(
+    namespace: &str,
+    operation: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    static TURNS: LazyLock<Turns> = LazyLock::new(|| Turns::per_user(START_THREADS_PER_NAMESPACE_MAX));
+    blocking_with(TURNS.acquire(namespace).await, operation).await
+}
+
+async fn blocking_with<T: Send + 'static>(turn: Turn, operation: impl FnOnce() -> T + Send + 'static) -> T {
     blocking(move || {
         let _turn = turn;
         operation()
@@ -88,5 +102,19 @@ mod tests {
         // An operation that got no turn was dropped with its receiver.
         releases.retain(|release| release.send(()).is_ok());
         assert_eq!(releases.len(), THREADS_PER_NAMESPACE_MAX);
+    }
+
+    #[tokio::test]
+    async fn stalled_starts_take_only_the_threads_of_their_namespace() {
+        let mut releases = Vec::new();
+        for _ in 0..=START_THREADS_PER_NAMESPACE_MAX {
+            let (release, released) = std::sync::mpsc::channel::<()>();
+            let call = blocking_in_start_turn("stalled", move || released.recv());
+            assert!(futures::FutureExt::now_or_never(call).is_none());
+            releases.push(release);
+        }
+        assert!(blocking_in_start_turn("other", || true).await);
+        releases.retain(|release| release.send(()).is_ok());
+        assert_eq!(releases.len(), START_THREADS_PER_NAMESPACE_MAX);
     }
 }

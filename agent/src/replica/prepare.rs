@@ -128,6 +128,7 @@ pub(super) async fn prepare_container(
     Ok(LaunchSpec {
         id,
         name,
+        namespace: Some(item.namespace.clone()),
         resources: target.resources.clone(),
         container,
         image,

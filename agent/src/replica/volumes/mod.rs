@@ -25,7 +25,7 @@ use super::joins::retry;
 use super::values::{SizeError, ValueError, Values};
 use crate::drivers::volumes::{check_subpath, name_on_node, open_if_unused};
 use crate::drivers::{ReadyMount, ReadySource};
-use crate::host::blocking;
+use crate::host::{blocking, blocking_in_start_turn};
 use crate::node::context::Shared;
 use projected::ProjectedVolume;
 
@@ -45,6 +45,7 @@ struct SharedVolumes<'a> {
 
 /// What is left to do for the mounts of a container once the driver has resolved their sources.
 pub(super) struct MountSteps {
+    namespace: Name,
     container: Name,
     /// By mount target; only those with a step.
     mounts: BTreeMap<String, Steps>,
@@ -84,7 +85,7 @@ pub(super) async fn prepare_shared(
         if let Some(projection) = &volume.projection {
             volumes.project(volume, projection, &room).await?;
         } else if let Some(group) = item.spec.template.fs_group {
-            let changed = blocking(move || paths::set_group(&path, group)).await;
+            let changed = blocking_in_start_turn(item.namespace.as_str(), move || paths::set_group(&path, group)).await;
             changed.map_err(|error| retry(format!("failed to change the group of {}: {error}", mount.target)))?;
         }
         if let Some(subpath) = kind.subpath_mut() {
@@ -346,6 +347,7 @@ impl MountSteps {
             }
         }
         Self {
+            namespace: item.namespace.clone(),
             container: container.name.clone(),
             mounts: by_target,
             group: template.fs_group,
@@ -363,7 +365,13 @@ impl MountSteps {
         if self.mounts.is_empty() {
             return Ok(mounts);
         }
-        blocking(move || self.complete_all(&mut mounts).map(|()| mounts)).await
+        let sets_group = self.group.is_some() && self.mounts.values().any(|steps| steps.sets_access);
+        let namespace = self.namespace.clone();
+        let complete = move || self.complete_all(&mut mounts).map(|()| mounts);
+        match sets_group {
+            true => blocking_in_start_turn(namespace.as_str(), complete).await,
+            false => blocking(complete).await,
+        }
     }
 
     fn complete_all(&self, all: &mut [ReadyMount]) -> Result<(), PrepareError> {

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::limits::CHALLENGE_BYTES_MAX;
+
 /// An authentication scheme offered by a registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Challenge {
@@ -21,7 +23,8 @@ impl Challenge {
     /// Returns the best challenge in these header values, preferring Bearer to Basic.
     pub(crate) fn best<'a>(values: impl IntoIterator<Item = &'a str>) -> Option<Self> {
         let mut basic = None;
-        for (scheme, parameters) in values.into_iter().flat_map(parse) {
+        let values = values.into_iter().filter(|value| value.len() <= CHALLENGE_BYTES_MAX);
+        for (scheme, parameters) in values.flat_map(parse) {
             match scheme.as_str() {
                 "bearer" => {
                     let Some(realm) = parameters.get("realm") else { continue };
@@ -137,5 +140,11 @@ mod tests {
         fn arbitrary_input_does_not_panic(text in "[ -~]{0,80}") {
             Challenge::best([text.as_str()]);
         }
+    }
+
+    #[test]
+    fn a_long_challenge_is_ignored() {
+        let long = format!("Bearer realm=https://t,scope={}", "a".repeat(CHALLENGE_BYTES_MAX));
+        assert_eq!(Challenge::best([long.as_str(), "Basic"]), Some(Challenge::Basic));
     }
 }

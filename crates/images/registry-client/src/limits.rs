@@ -48,7 +48,11 @@ pub const PAGES_MAX: usize = 10_000;
 pub(crate) const TOKEN_LIFETIME_DEFAULT: Duration = Duration::from_secs(60);
 /// A token is renewed this long before it expires, so that it does not expire in flight.
 pub(crate) const TOKEN_MARGIN: Duration = Duration::from_secs(10);
-/// Maximum number of cached tokens, which take a few hundred KiB in total.
+/// Maximum size of a token. Servers accept 8 to 64 KiB of headers.
+pub(crate) const TOKEN_BYTES_MAX: usize = 64 << 10;
+/// A longer `WWW-Authenticate` header is ignored. Registries send a few hundred bytes.
+pub(crate) const CHALLENGE_BYTES_MAX: usize = 4 << 10;
+/// Maximum number of cached tokens, and of cached challenges.
 pub(crate) const TOKENS_MAX: usize = 256;
 /// Maximum children of an index that are pulled or pushed. Public images have about 20, including attestations.
 pub const INDEX_CHILDREN_MAX: usize = 256;

@@ -22,7 +22,7 @@ use url::form_urlencoded;
 use crate::challenge::Challenge;
 use crate::endpoint::{TlsPolicy, tls_policy_for};
 use crate::error::Cause;
-use crate::limits::{RESPONSE_BYTES_MAX, TOKEN_LIFETIME_DEFAULT, TOKEN_MARGIN, TOKENS_MAX};
+use crate::limits::{RESPONSE_BYTES_MAX, TOKEN_BYTES_MAX, TOKEN_LIFETIME_DEFAULT, TOKEN_MARGIN, TOKENS_MAX};
 use crate::payload::Payload;
 use crate::transport::{Call, Transport, host_of, lock, redacted_url, sanitize};
 use crate::verify::digest_of;
@@ -72,6 +72,8 @@ impl Scope {
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct TokenKey {
+    /// Otherwise a registry could replace the tokens of another by naming its realm.
+    registry: String,
     realm: String,
     service: String,
     scope: Scope,
@@ -135,7 +137,7 @@ impl Auth {
         call: &Call<'_>,
         challenge: Challenge,
     ) -> Result<Option<HeaderValue>, Cause> {
-        lock(&self.challenges).insert(call.endpoint.name.clone(), challenge.clone());
+        self.cache_challenge(&call.endpoint.name, challenge.clone());
         if let Some(RegistryAuth::Bearer(token)) = call.keychain.get(&call.endpoint.name) {
             return bearer(token).map(Some);
         }
@@ -152,6 +154,14 @@ impl Auth {
                 self.fetch(transport, call, key, scope.as_deref()).await.map(Some)
             }
         }
+    }
+
+    fn cache_challenge(&self, registry: &str, challenge: Challenge) {
+        let mut challenges = lock(&self.challenges);
+        if challenges.len() >= TOKENS_MAX {
+            challenges.clear();
+        }
+        challenges.insert(registry.to_string(), challenge);
     }
 
     fn cached_token(&self, transport: &Transport, key: &TokenKey) -> Option<HeaderValue> {
@@ -205,6 +215,7 @@ fn token_key(call: &Call<'_>, realm: &str, service: &str) -> TokenKey {
         Some(RegistryAuth::Bearer(token)) => format!("bearer {token}"),
     };
     TokenKey {
+        registry: call.endpoint.name.clone(),
         realm: realm.to_string(),
         service: service.to_string(),
         scope: call.scope.clone(),
@@ -328,6 +339,9 @@ fn basic(credential: Option<&RegistryAuth>) -> Result<Option<HeaderValue>, Cause
 }
 
 fn bearer(token: &str) -> Result<HeaderValue, Cause> {
+    if token.len() > TOKEN_BYTES_MAX {
+        return Err(Cause::malformed(format!("token has more than {TOKEN_BYTES_MAX} bytes")));
+    }
     sensitive(&format!("Bearer {token}"))
 }
 
@@ -350,5 +364,15 @@ mod tests {
         );
         assert_eq!(Scope::pull(""), Scope::NONE);
         assert_eq!(Scope::NONE.with(None), Vec::<String>::new());
+    }
+
+    #[test]
+    fn tokens_and_cached_challenges_are_bounded() {
+        assert!(bearer(&"a".repeat(TOKEN_BYTES_MAX + 1)).is_err());
+        let auth = Auth::default();
+        for number in 0..=TOKENS_MAX {
+            auth.cache_challenge(&number.to_string(), Challenge::Basic);
+        }
+        assert!(lock(&auth.challenges).len() <= TOKENS_MAX);
     }
 }

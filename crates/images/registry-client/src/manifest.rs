@@ -7,6 +7,7 @@ use gantry_model::{ApiError, Digest, ImageReference};
 use serde::Deserialize;
 
 use crate::error::Cause;
+use crate::transport::sanitize;
 use crate::verify;
 
 /// Docker schema 1, which is never requested and is recognized only to reject it with a clear error.
@@ -126,8 +127,8 @@ impl Entry {
 
 impl ManifestDocument {
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self, Cause> {
-        let parts: Self =
-            serde_json::from_slice(bytes).map_err(|error| Cause::malformed(format!("manifest: {error}")))?;
+        let parts: Self = serde_json::from_slice(bytes)
+            .map_err(|error| Cause::malformed(format!("manifest: {}", sanitize(&error.to_string()))))?;
         if parts.schema_version == 1
             || parts
                 .media_type
@@ -199,7 +200,7 @@ fn rank(wanted: &Platform, entry: &Entry) -> Option<u8> {
         (variant, found) if wanted.architecture == "arm" => {
             let variant = arm_version(variant)?;
             let found = arm_version(found)?;
-            variant.checked_sub(found).map(|older| older + 2)
+            variant.checked_sub(found).map(|older| older.saturating_add(2))
         }
         (None, None | Some(_)) => Some(LAST - 1),
         (Some(_), _) => None,
@@ -228,7 +229,7 @@ fn available(entries: &[Entry]) -> String {
     if platforms.is_empty() {
         "none".to_string()
     } else {
-        platforms.join(", ")
+        sanitize(&platforms.join(", "))
     }
 }
 

@@ -121,6 +121,7 @@ impl Client {
             progress,
             target,
             lease,
+            leasing: tokio::sync::Mutex::default(),
         };
         let outcome = pull.run(top, &tracker).await;
         if outcome.is_err() {
@@ -137,6 +138,8 @@ struct Pull<'a> {
     progress: &'a dyn Progress,
     target: RequestTarget,
     lease: Arc<PullLease>,
+    /// The store writes one lease at a time. Blobs wait for that here, so that they do not each occupy a thread.
+    leasing: tokio::sync::Mutex<()>,
 }
 
 impl Pull<'_> {
@@ -146,8 +149,10 @@ impl Pull<'_> {
         let mut up_to_date = true;
         let mut parts = Vec::new();
         for image in &images {
+            up_to_date &= self.store_manifest(image).await?;
+            // Also for a new manifest, because this applies the store's limits before any work is started for its layers.
+            up_to_date &= self.is_complete(image.digest).await?;
             parts.push(ManifestDocument::parse(&image.bytes).map_err(|cause| cause.at(&self.target))?);
-            up_to_date &= self.store_manifest(image).await? && self.is_complete(image.digest).await?;
         }
 
         // The configs have the diff IDs that are needed to unpack layers while downloading.
@@ -220,7 +225,7 @@ impl Pull<'_> {
                 .map_err(at)?
                 .manifests
                 .unwrap_or_default();
-            if entries.len() + images.len() > INDEX_CHILDREN_MAX {
+            if entries.len() + queue.len() + images.len() + indexes.len() > INDEX_CHILDREN_MAX {
                 let reason = format!("index has more than {INDEX_CHILDREN_MAX} images");
                 return Err(at(Cause::malformed(reason)));
             }
@@ -321,7 +326,9 @@ impl Pull<'_> {
             pull_lease.retain(digest)?;
             Ok(store.open_blob(digest).is_ok())
         });
+        let leasing = self.leasing.lock().await;
         let is_present = is_present.await?;
+        drop(leasing);
         if is_present && self.may_reuse(digest).await? {
             tracker.finish(Phase::Exists);
             return Ok(());

@@ -583,3 +583,17 @@ async fn layers_of_a_failed_pull_survive_gc_until_the_retry() {
         .collect();
     assert_eq!(fetched, [blob(&image, 1)]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_manifest_with_too_many_layers_is_refused_before_any_download() {
+    let registry = FakeRegistry::start().await;
+    let blob = format!(r#"{{"mediaType":"","digest":"{}","size":1}}"#, digest_of(b"a"));
+    let layers = [blob.as_str(); gantry_image_store::limits::IMAGE_LAYERS_MAX + 1].join(",");
+    let manifest = format!(r#"{{"schemaVersion":2,"config":{blob},"layers":[{layers}]}}"#);
+    registry.set_handler(move |_| Some(Response::new(200).body(manifest.clone())));
+    let (_dir, store) = store();
+    let pulled = pull(&client(plain(&[&registry])), &store, &registry).await;
+    let error = pulled.expect_err("too many layers").to_api_error();
+    assert!(error.reason.contains("layers"), "{error}");
+    assert!(registry.requests_matching("/blobs/").is_empty());
+}

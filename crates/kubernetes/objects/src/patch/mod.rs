@@ -11,7 +11,8 @@ use serde_json::Value;
 
 pub use strategic::strategic;
 
-use crate::json::depth;
+use crate::json::{VALUES_MAX, depth};
+use crate::normalize::size;
 use crate::{Json, Status};
 
 /// Maximum number of operations in a JSON patch, as in kube-apiserver.
@@ -36,6 +37,14 @@ impl Budget {
         self.0 = self.0.checked_sub(amount).ok_or_else(exhausted)?;
         Ok(())
     }
+}
+
+/// Returns what a copy counts for. Small values take far more memory than text, so a patch copies about as many as a body may have.
+fn copied_bytes(value: &Value) -> usize {
+    value
+        .to_string()
+        .len()
+        .max(size(value) * (COPIED_BYTES_MAX / VALUES_MAX))
 }
 
 /// Applies a JSON patch.
@@ -118,7 +127,7 @@ fn charge(object: &Value, operation: &PatchOperation, copies: &mut Budget, shift
     };
     let mut copy = |from: &Pointer| {
         let source = object.pointer(from.as_str());
-        copies.spend(source.map_or(0, |source| source.to_string().len()))?;
+        copies.spend(source.map_or(0, copied_bytes))?;
         Ok::<_, Status>(source)
     };
     let placed = match operation {

@@ -6,6 +6,7 @@ use serde_json::{Map, Value};
 
 use super::{Budget, unprocessable};
 use crate::Status;
+use crate::normalize::size;
 use crate::schema::Schema;
 
 const PATCH: &str = "$patch";
@@ -14,8 +15,8 @@ const SET_ORDER: &str = "$setElementOrder/";
 const DELETE_FROM_LIST: &str = "$deleteFromPrimitiveList/";
 
 /// Maximum number of existing fields and items that a patch may visit. A stored object has fewer, so only a patch that repeats a
-/// merge key many times reaches it.
-const VISITS_MAX: usize = 1_000_000;
+/// merge key many times reaches it. An item counts with its size, because its key is encoded on each visit.
+const VISITS_MAX: usize = 2_000_000;
 
 type Fields = Map<String, Value>;
 
@@ -150,7 +151,7 @@ fn delete_from_lists(object: &mut Fields, patch: &Fields, budget: &mut Budget) -
             let malformed = || Status::bad_request("invalid patch format of primitive list");
             let deleted = deleted.as_array().ok_or_else(malformed)?;
             let deleted: BTreeSet<String> = deleted.iter().map(Value::to_string).collect();
-            budget.spend(items.len())?;
+            budget.spend(items.iter().map(size).sum())?;
             items.retain(|item| !deleted.contains(&item.to_string()));
         }
     }
@@ -184,7 +185,7 @@ fn merge_in_order(
     }
     match (object.get_mut(name), patch) {
         (Some(Value::Array(items)), patch) => {
-            budget.spend(items.len())?;
+            budget.spend(items.iter().map(size).sum())?;
             let positions = match patch {
                 Some(patch) => list.merge(items, patch, Order::Given, budget)?,
                 None => positions(list.keys(items)?),
@@ -267,7 +268,7 @@ impl<'a> List<'a> {
             return Ok(Positions::new());
         }
         let length = items.len();
-        budget.spend(length)?;
+        budget.spend(items.iter().map(size).sum())?;
         let plain = patch.iter().filter(|item| item.get(PATCH).is_none());
         if self.run_directives(items, patch)? {
             *items = plain.cloned().collect();

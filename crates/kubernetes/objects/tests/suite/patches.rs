@@ -127,3 +127,20 @@ fn a_scale_takes_the_replica_count_from_an_updater_and_records_no_time() {
     });
     assert_eq!(Vec::from_iter(owners), [("b", false, true), ("a", true, false)]);
 }
+
+#[test]
+fn a_json_patch_copies_a_limited_number_of_small_values() {
+    let copies = Value::from(vec![json!({"op": "copy", "from": "/a", "path": "/b"}); 130]);
+    let live = json!({"a": vec![0; 1000]});
+    assert_eq!(patch::json(&live, &copies).unwrap_err().code, 422);
+}
+
+#[test]
+fn a_strategic_merge_patch_cannot_revisit_a_large_item_without_limit() {
+    let schemas = Schemas::of(ResourceType::named(KubeKind::Pod));
+    let variable = json!({"name": "A", "value": "a".repeat(1 << 20)});
+    let live = json!({"spec": {"containers": [{"name": "a", "env": [variable]}]}});
+    let containers = vec![json!({"name": "a", "env": []}); 200];
+    let patched = patch::strategic(schemas.root(), &live, &json!({"spec": {"containers": containers}}));
+    assert_eq!(patched.err().map(|status| status.code), Some(422));
+}

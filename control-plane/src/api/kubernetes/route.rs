@@ -11,6 +11,9 @@ use percent_encoding::percent_decode_str;
 
 use super::response::{method_not_allowed, no_such_path};
 
+/// Maximum number of parameters in a URL. Each takes about 64 bytes for as long as its request lasts. `exec` has one for each argument.
+const PARAMETERS_MAX: usize = 1024;
+
 /// A proxy authorizes all methods without an effect as this one.
 static GET: Method = Method::GET;
 
@@ -168,6 +171,11 @@ fn selected_name(selector: &str) -> &str {
 impl Query {
     /// Parses the part of a URL after the question mark.
     pub fn parse(text: &str) -> Result<Self, Status> {
+        if text.split('&').count() > PARAMETERS_MAX {
+            return Err(Status::bad_request(format!(
+                "the URL has more than {PARAMETERS_MAX} parameters"
+            )));
+        }
         let text = text.replace('+', " ");
         let pairs = text.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -278,5 +286,11 @@ mod tests {
         ] {
             assert_eq!(parse(line), expected, "{line}");
         }
+    }
+
+    #[test]
+    fn the_parameters_of_a_url_are_limited() {
+        assert!(Query::parse(&["a"; PARAMETERS_MAX].join("&")).is_ok());
+        assert!(Query::parse(&["a"; PARAMETERS_MAX + 1].join("&")).is_err());
     }
 }

@@ -15,6 +15,7 @@ use super::format::Format;
 use super::request::{Request, memory_bytes};
 use super::response::cluster_error;
 use crate::context::Context;
+use crate::context::watch_engine::reserve_selectors;
 
 /// Number of objects that are rendered before the task yields. A pod takes about 30 µs.
 pub const BATCH_MAX: usize = 64;
@@ -32,6 +33,7 @@ pub struct Selection {
     pub fields: FieldSelector,
     /// The namespace and name that were authorized. An empty one matches all.
     scope: ObjectKey,
+    _memory: Reservation,
 }
 
 /// The remaining candidates of a selection in one state, in order.
@@ -44,11 +46,15 @@ pub struct Cursor {
 impl Selection {
     /// Parses the selectors.
     pub fn of(request: &Request) -> Result<Self, Status> {
+        let labels = request.query.text("labelSelector");
+        let fields = request.query.text("fieldSelector");
+        let memory = reserve_selectors(&request.call.share, labels.len() + fields.len()).map_err(cluster_error)?;
         Ok(Self {
             served: request.served.clone(),
-            labels: parse_labels(request.query.text("labelSelector"))?,
-            fields: FieldSelector::parse(request.resource(), request.query.text("fieldSelector"))?,
+            labels: parse_labels(labels)?,
+            fields: FieldSelector::parse(request.resource(), fields)?,
             scope: request.target.key(),
+            _memory: memory,
         })
     }
 

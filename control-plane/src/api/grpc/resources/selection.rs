@@ -11,11 +11,14 @@ use gantry_model::resource::{BUILT_IN_ROLES, GenericType, LabelSelector, Namespa
 use gantry_model::{ApiError, Name, NodeId};
 use gantry_proto::api;
 use gantry_raft::Topic;
+use gantry_rpc::limiter::Reservation;
 use gantry_state::{Key, Object, State, Stored, Table};
 use prost::Message;
 
 use super::views::{self, Place, View};
+use crate::context::current_call::Call;
 use crate::context::lookup;
+use crate::context::watch_engine::reserve_selectors;
 use crate::operations::lists;
 
 /// A page ends once it has this size, so that it fits into the 4 MiB that gRPC clients accept by default.
@@ -34,6 +37,7 @@ pub struct Selection {
     generic_type: Option<GenericType>,
     has_secret_values: bool,
     has_implicit: bool,
+    _memory: Reservation,
 }
 
 /// The position of a resource in a list: that of its object, and its name.
@@ -69,6 +73,8 @@ impl Selection {
             node if kind == api::Kind::Replica => Some(lookup::node(state, node)?.id),
             _ => return Err(invalid("field_selector.node", "only replicas have a node")),
         };
+        let text_bytes = request.label_selector.len() + fields.encoded_len();
+        let memory = reserve_selectors(&Call::current_share(), text_bytes)?;
         let labels = LabelSelector::parse(&request.label_selector);
         Ok(Self {
             kind,
@@ -84,6 +90,7 @@ impl Selection {
             generic_type: kind.generic_type(request.generic_type.as_ref())?,
             has_secret_values: request.include_secret_values,
             has_implicit: true,
+            _memory: memory,
         })
     }
 

@@ -11,7 +11,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::Ipv4Addr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use gantry_model::Bytes64;
 use gantry_model::assignment::{PodAssignment, ReplicaAssignment};
@@ -31,6 +31,11 @@ use crate::node::pod_tokens::Tokens;
 
 /// Total size of the variables and arguments of a container: what `execve(2)` accepts with the default stack limit.
 const PROCESS_BYTES_MAX: usize = 2 << 20;
+
+/// Total size of the keys that a container reads for its variables, including those that are skipped because they are not text.
+const READ_BYTES_MAX: usize = 16 << 20;
+/// What a key counts for besides its value.
+const KEY_BYTES: usize = 256;
 
 /// The mode of a token that has an owner or a group.
 const PRIVATE_MODE: u32 = 0o600;
@@ -54,6 +59,8 @@ pub(super) struct Values<'a> {
     tokens: Arc<Tokens>,
     /// False between a reboot and the first session, when a secret that the node lacks may exist.
     knows_secrets: bool,
+    /// The configs and secrets of the namespace, sorted by name.
+    records: OnceLock<Vec<Arc<DataRecord>>>,
 }
 
 /// The variables of a container so far.
@@ -64,6 +71,8 @@ struct Variables {
     values: BTreeMap<String, Option<String>>,
     /// The size of everything that was added or expanded.
     bytes: usize,
+    /// See [`READ_BYTES_MAX`].
+    read_bytes: usize,
 }
 
 impl<'a> Values<'a> {
@@ -75,6 +84,7 @@ impl<'a> Values<'a> {
             view: shared.cluster_view.load_full(),
             tokens: shared.pod_tokens.of(item.id),
             knows_secrets: has_set || !shared.lease.is_first(),
+            records: OnceLock::new(),
         }
     }
 
@@ -111,7 +121,7 @@ impl<'a> Values<'a> {
                 continue;
             };
             for key in record.data.keys() {
-                if let Some(text) = as_variable(record, key) {
+                if let Some(text) = variables.read(record, key)? {
                     variables.set(&format!("{}{key}", all.prefix), &text)?;
                 }
             }
@@ -119,7 +129,7 @@ impl<'a> Values<'a> {
         for variable in spec.environment.iter() {
             let value = match &variable.value {
                 EnvValue::Text(text) => Some(variables.expand(text)?),
-                EnvValue::Source(source) => self.look_up(source)?,
+                EnvValue::Source(source) => self.look_up(source, &mut variables)?,
                 EnvValue::Unset => {
                     variables.values.insert(variable.name.clone(), None);
                     continue;
@@ -214,11 +224,12 @@ impl<'a> Values<'a> {
         Ok(Vec::from_iter(content.map(|content| (file.path.as_str(), content))))
     }
 
-    fn look_up(&self, value: &ValueSource) -> Result<Option<String>, ValueError> {
+    fn look_up(&self, value: &ValueSource, variables: &mut Variables) -> Result<Option<String>, ValueError> {
         match value {
             ValueSource::Field(field) => Ok(Some(self.field(field))),
             ValueSource::Key { source, key } => {
-                match self.record(source)?.and_then(|record| as_variable(record, key)) {
+                let text = self.record(source)?.map(|record| variables.read(record, key));
+                match text.transpose()?.flatten() {
                     None if !source.optional => Err(ValueError::MissingKey {
                         data: source.clone(),
                         key: key.to_string(),
@@ -231,9 +242,13 @@ impl<'a> Values<'a> {
 
     /// Returns the newest version of a config or secret. The node has older ones if other replicas are pinned to them.
     fn record(&self, source: &DataReference) -> Result<Option<&DataRecord>, ValueError> {
-        let versions = self.view.data.values().map(Arc::as_ref).filter(|record| {
-            record.kind == source.kind && record.name.as_str() == source.name && record.namespace == self.item.namespace
-        });
+        let records = self.records.get_or_init(|| self.sorted_records());
+        let first = records.partition_point(|record| record.name.as_str() < source.name.as_str());
+        let versions = records[first..]
+            .iter()
+            .map(Arc::as_ref)
+            .take_while(|record| record.name.as_str() == source.name)
+            .filter(|record| record.kind == source.kind);
         match versions.max_by_key(|record| record.version) {
             None if source.kind == DataKind::Secret && !self.knows_secrets => {
                 Err(ValueError::NotReceived { data: source.clone() })
@@ -241,6 +256,16 @@ impl<'a> Values<'a> {
             None if !source.optional => Err(ValueError::NotFound { data: source.clone() }),
             found => Ok(found),
         }
+    }
+
+    fn sorted_records(&self) -> Vec<Arc<DataRecord>> {
+        let all = self.view.data.values();
+        let mut records: Vec<Arc<DataRecord>> = all
+            .filter(|record| record.namespace == self.item.namespace)
+            .cloned()
+            .collect();
+        records.sort_by(|left, right| left.name.as_str().cmp(right.name.as_str()));
+        records
     }
 
     fn key(&self, source: &DataReference, key: &str) -> Result<Option<&Bytes64>, ValueError> {
@@ -285,7 +310,7 @@ impl<'a> Values<'a> {
             PodField::Name => identity.name(item.id, item.slot).or_else(|| Some(item.name())),
             PodField::Uid => Some(pod_uid(item.id)),
             PodField::Index => item.slot.index().map(|index| index.to_string()),
-            PodField::Label(key) => labels.apply(&item.spec.template.labels).get(key).cloned(),
+            PodField::Label(key) => labels.get(&item.spec.template.labels, key).map(String::from),
             PodField::Labels => Some(lines(&labels.apply(&item.spec.template.labels))),
             PodField::Annotation { key, initial } => {
                 let value = annotations.set.get(key).unwrap_or(initial);
@@ -330,6 +355,15 @@ impl<'a> Values<'a> {
 }
 
 impl Variables {
+    /// Returns the value of a key, if it can be that of a variable.
+    fn read<'r>(&mut self, record: &'r DataRecord, key: &str) -> Result<Option<Cow<'r, str>>, ValueError> {
+        self.read_bytes += KEY_BYTES + record.data.get(key).map_or(0, |value| value.0.len());
+        if self.read_bytes > READ_BYTES_MAX {
+            return Err(ValueError::ProcessTooLarge);
+        }
+        Ok(as_variable(record, key))
+    }
+
     fn set(&mut self, name: &str, value: &str) -> Result<(), ValueError> {
         let bytes = name.len() + 1 + value.len();
         if bytes > ARGUMENT_BYTES_MAX {

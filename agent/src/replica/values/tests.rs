@@ -44,6 +44,7 @@ fn with_values<T>(knows_secrets: bool, run: impl FnOnce(Values<'_>) -> T) -> T {
         item: &replica(1),
         view: Arc::new(view),
         tokens: Arc::default(),
+        records: OnceLock::new(),
         knows_secrets,
     })
 }
@@ -155,6 +156,7 @@ fn the_size_limit_covers_all_volumes_of_a_pod_and_their_directories() {
             item: &item,
             view: Arc::clone(&view),
             tokens: Arc::default(),
+            records: OnceLock::new(),
             knows_secrets: true,
         };
         values.check_size().is_ok()
@@ -177,4 +179,13 @@ fn run_as_non_root_needs_a_numeric_user_other_than_root() {
     resolve_user(&mut spec, "101:0").unwrap();
     let user = spec.user.unwrap();
     assert_eq!((user.user.as_str(), user.group.as_deref()), ("101", Some("7")));
+}
+
+#[test]
+fn keys_that_are_not_text_cannot_be_read_without_limit() {
+    let content = vec![0xff; READ_BYTES_MAX / 16];
+    let record = config(1, "shop", "a", &[("raw", content.as_slice())]);
+    let mut variables = Variables::default();
+    assert!((0..15).all(|_| matches!(variables.read(&record, "raw"), Ok(None))));
+    assert!(variables.read(&record, "raw").is_err());
 }

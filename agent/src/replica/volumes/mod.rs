@@ -8,7 +8,7 @@ mod projected;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -75,6 +75,7 @@ pub(super) async fn prepare_shared(
     let volumes = SharedVolumes::current(shared, item);
     let room = volumes.check_room().await?;
     let mut mounts = Vec::new();
+    let mut prepared = BTreeSet::new();
     for mount in container.shared_mounts.iter() {
         let volume = item.spec.template.volume(&mount.volume).ok_or_else(|| Failure {
             reason: format!("shared volume '{}' is not declared", mount.volume),
@@ -82,9 +83,10 @@ pub(super) async fn prepare_shared(
         })?;
         let path = volumes.ensure(volume).await?;
         let mut kind = MountKind::bind(path.to_string_lossy().into_owned(), false);
-        if let Some(projection) = &volume.projection {
+        let is_first = prepared.insert(&volume.name);
+        if is_first && let Some(projection) = &volume.projection {
             volumes.project(volume, projection, &room).await?;
-        } else if let Some(group) = item.spec.template.fs_group {
+        } else if is_first && let Some(group) = item.spec.template.fs_group {
             let changed = blocking_in_start_turn(item.namespace.as_str(), move || paths::set_group(&path, group)).await;
             changed.map_err(|error| retry(format!("failed to change the group of {}: {error}", mount.target)))?;
         }
@@ -216,16 +218,16 @@ impl<'a> SharedVolumes<'a> {
     ) -> Result<(), PrepareError> {
         let name = &volume.name;
         let path = self.ensure(volume).await?;
-        let version = self.values.version(projection);
         let files = room
             .clone()
             .map_err(ValueError::Size)
-            .and_then(|()| self.values.files(projection));
+            .and_then(|()| self.values.files(projection))
+            .map(|files| (self.values.version(projection), files));
         let group = self.item.spec.template.fs_group;
         let missing = blocking(move || -> io::Result<Option<ValueError>> {
             let volume = ProjectedVolume::open(&path)?;
             match files {
-                Ok(files) => volume.update(version, &files, group).map(|()| None),
+                Ok((version, files)) => volume.update(version, &files, group).map(|()| None),
                 Err(reason) => Ok(Some(reason).filter(|_| !volume.has_files())),
             }
         });
@@ -236,8 +238,18 @@ impl<'a> SharedVolumes<'a> {
         })
     }
 
+    fn warn_of_size(&self, reason: &SizeError) {
+        let message = format!("volumes are not updated: {reason}");
+        self.shared.outbox.warn(self.item.id, message);
+    }
+
     /// Updates the volumes whose version differs from that in `written`. Returns whether none failed.
     async fn update_volumes(&self, written: &mut BTreeMap<Name, u64>) -> bool {
+        // First, because this also bounds the time that the versions take.
+        if let Err(reason) = self.values.check_size() {
+            self.warn_of_size(&reason);
+            return true;
+        }
         let mut outdated = Vec::new();
         for (volume, projection) in self.projected() {
             let version = self.values.version(projection);
@@ -257,9 +269,7 @@ impl<'a> SharedVolumes<'a> {
         };
         // No retry: only a change of a source can make room.
         if let Err(reason) = &room {
-            self.shared
-                .outbox
-                .warn(self.item.id, format!("volumes are not updated: {reason}"));
+            self.warn_of_size(reason);
             return true;
         }
         let mut is_complete = true;

@@ -50,6 +50,13 @@ impl MapDiff {
         self.set.is_empty() && self.removed.is_empty()
     }
 
+    /// Returns one entry of [`Self::apply`], without copying the others.
+    #[must_use]
+    pub fn get<'a>(&'a self, template: &'a BTreeMap<String, String>, key: &str) -> Option<&'a str> {
+        let inherited = template.get(key).filter(|_| !self.removed.contains(key));
+        self.set.get(key).or(inherited).map(String::as_str)
+    }
+
     /// Returns the current entries, given those of the template.
     #[must_use]
     pub fn apply<'a>(&self, template: &'a BTreeMap<String, String>) -> Cow<'a, BTreeMap<String, String>> {

@@ -621,19 +621,12 @@ impl Runtime for Containers {
         let names = launch.mounts.iter().filter_map(volumes::name_of).collect();
         let claim = self.exclude_freezes(launch.id, names).await;
         let inner = Arc::clone(&self.inner);
-        let may_populate = launch
-            .mounts
-            .iter()
-            .any(|mount| matches!(mount.source, ReadySource::Volume { no_copy: false, .. }));
-        let namespace = launch.namespace.clone();
+        let namespace = launch.namespace.clone().filter(|_| launch.may_populate());
         let start = move || {
             let _claim = claim;
             inner.launch(&launch, attempt)
         };
-        let launched = match namespace {
-            Some(namespace) if may_populate => blocking_in_start_turn(namespace.as_str(), start).await,
-            _ => blocking(start).await,
-        };
+        let launched = blocking_in_start_turn(namespace, start).await;
         // Prewarm in the background.
         let inner = Arc::clone(&self.inner);
         drop(task::spawn_blocking(move || inner.prewarm_shim()));

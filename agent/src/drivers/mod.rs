@@ -136,6 +136,14 @@ pub struct LaunchSpec {
     pub options: LaunchOptions,
 }
 
+impl LaunchSpec {
+    /// Returns whether the start locks a volume, and populates it if it is empty.
+    fn may_populate(&self) -> bool {
+        let mut sources = self.mounts.iter().map(|mount| &mount.source);
+        sources.any(|source| matches!(source, ReadySource::Volume { no_copy: false, .. }))
+    }
+}
+
 /// The namespaces and the cgroup that the containers of a replica share.
 #[derive(Debug, Clone)]
 pub struct Sandbox {

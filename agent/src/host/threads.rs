@@ -4,6 +4,7 @@ use std::any::Any;
 use std::io;
 use std::sync::LazyLock;
 
+use gantry_model::Name;
 use gantry_rpc::turns::{Turn, Turns};
 use tokio::sync::oneshot;
 
@@ -31,13 +32,17 @@ pub(crate) async fn blocking_in_turn<T: Send + 'static>(
     blocking_with(TURNS.acquire(&key).await, operation).await
 }
 
-/// Like [`blocking_in_turn`], for a step of a start that populates a volume or changes its group.
+/// Like [`blocking_in_turn`], for a step of a start that populates a volume or changes its group. Without a namespace, it
+/// takes no turn.
 pub(crate) async fn blocking_in_start_turn<T: Send + 'static>(
-    namespace: &str,
+    namespace: Option<Name>,
     operation: impl FnOnce() -> T + Send + 'static,
 ) -> T {
     static TURNS: LazyLock<Turns> = LazyLock::new(|| Turns::per_user(START_THREADS_PER_NAMESPACE_MAX));
-    blocking_with(TURNS.acquire(namespace).await, operation).await
+    match namespace {
+        Some(namespace) => blocking_with(TURNS.acquire(namespace.as_str()).await, operation).await,
+        None => blocking(operation).await,
+    }
 }
 
 async fn blocking_with<T: Send + 'static>(turn: Turn, operation: impl FnOnce() -> T + Send + 'static) -> T {
@@ -109,11 +114,11 @@ mod tests {
         let mut releases = Vec::new();
         for _ in 0..=START_THREADS_PER_NAMESPACE_MAX {
             let (release, released) = std::sync::mpsc::channel::<()>();
-            let call = blocking_in_start_turn("stalled", move || released.recv());
+            let call = blocking_in_start_turn(Name::new("stalled").ok(), move || released.recv());
             assert!(futures::FutureExt::now_or_never(call).is_none());
             releases.push(release);
         }
-        assert!(blocking_in_start_turn("other", || true).await);
+        assert!(blocking_in_start_turn(Name::new("other").ok(), || true).await);
         releases.retain(|release| release.send(()).is_ok());
         assert_eq!(releases.len(), START_THREADS_PER_NAMESPACE_MAX);
     }

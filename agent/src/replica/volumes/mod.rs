@@ -87,7 +87,8 @@ pub(super) async fn prepare_shared(
         if is_first && let Some(projection) = &volume.projection {
             volumes.project(volume, projection, &room).await?;
         } else if is_first && let Some(group) = item.spec.template.fs_group {
-            let changed = blocking_in_start_turn(item.namespace.as_str(), move || paths::set_group(&path, group)).await;
+            let changed =
+                blocking_in_start_turn(Some(item.namespace.clone()), move || paths::set_group(&path, group)).await;
             changed.map_err(|error| retry(format!("failed to change the group of {}: {error}", mount.target)))?;
         }
         if let Some(subpath) = kind.subpath_mut() {
@@ -376,12 +377,8 @@ impl MountSteps {
             return Ok(mounts);
         }
         let sets_group = self.group.is_some() && self.mounts.values().any(|steps| steps.sets_access);
-        let namespace = self.namespace.clone();
-        let complete = move || self.complete_all(&mut mounts).map(|()| mounts);
-        match sets_group {
-            true => blocking_in_start_turn(namespace.as_str(), complete).await,
-            false => blocking(complete).await,
-        }
+        let namespace = sets_group.then(|| self.namespace.clone());
+        blocking_in_start_turn(namespace, move || self.complete_all(&mut mounts).map(|()| mounts)).await
     }
 
     fn complete_all(&self, all: &mut [ReadyMount]) -> Result<(), PrepareError> {

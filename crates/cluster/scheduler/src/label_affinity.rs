@@ -35,6 +35,17 @@ pub(crate) fn selects(selector: &str, spec: &ServiceSpec) -> bool {
     LabelSelector::parse(selector).is_ok_and(|selector| selector.matches(&spec.template.labels))
 }
 
+/// Parses a selector. An invalid one selects nothing.
+pub(crate) fn parse_selector(text: &str) -> LabelSelector {
+    LabelSelector::parse(text).unwrap_or(LabelSelector::NOTHING)
+}
+
+fn namespace_selector(rule: &LabelAffinity) -> LabelSelector {
+    rule.namespace_selector
+        .as_deref()
+        .map_or(LabelSelector::NOTHING, parse_selector)
+}
+
 impl SchedulerCache {
     /// Evaluates the rules of a spec, and the anti-affinity of other services to its labels.
     pub(crate) fn label_terms(&self, service: ServiceId, namespace: &Name, spec: &ServiceSpec) -> Vec<LabelTerm> {
@@ -97,31 +108,35 @@ impl SchedulerCache {
         if rule.is_local() {
             return from == to;
         }
+        rule.namespaces.contains(to) || self.selects_namespace(&namespace_selector(rule), to)
+    }
+
+    fn selects_namespace(&self, selector: &LabelSelector, to: &Name) -> bool {
         let label = |key: &str| match key {
             LABEL_NAMESPACE_NAME => Some(to.as_str()),
             _ => self.namespace_labels.get(to.as_str())?.get(key).map(String::as_str),
         };
-        let selector = rule.namespace_selector.as_deref().map(LabelSelector::parse);
-        rule.namespaces.contains(to) || matches!(selector, Some(Ok(selector)) if selector.matches_with(label))
+        selector.matches_with(label)
     }
 
     fn selected_by(&self, namespace: &Name, rule: &LabelAffinity) -> Selected {
+        let selector = parse_selector(&rule.selector);
         if rule.is_local() {
-            return self.selected(namespace, &rule.selector, rule.rule);
+            return self.selected(namespace, &selector, rule.rule);
         }
         let all: BTreeSet<&Name> = self.service_info.values().map(|known| &known.namespace).collect();
-        let reached = all.into_iter().filter(|other| self.reaches(rule, namespace, other));
+        let namespaces = namespace_selector(rule);
+        let reached = all
+            .into_iter()
+            .filter(|other| rule.namespaces.contains(other) || self.selects_namespace(&namespaces, other));
         reached
-            .flat_map(|other| self.selected(other, &rule.selector, rule.rule))
+            .flat_map(|other| self.selected(other, &selector, rule.rule))
             .collect()
     }
 
     /// Counts the replicas of a namespace that match a selector, and that this kind of rule sees.
-    pub(crate) fn selected(&self, namespace: &Name, selector: &str, rule: ServiceAffinityRule) -> Selected {
+    pub(crate) fn selected(&self, namespace: &Name, selector: &LabelSelector, rule: ServiceAffinityRule) -> Selected {
         let mut selected = Selected::new();
-        let Ok(selector) = LabelSelector::parse(selector) else {
-            return selected;
-        };
         for service in self.services_in(namespace) {
             let counts = self.services.get(&service).into_iter().flat_map(|used| &used.counts);
             for ((node, revision), count) in counts {
@@ -146,7 +161,7 @@ impl SchedulerCache {
                     wanted: (held.holds && held.wanted).into(),
                 };
                 let count = selected.entry((service, held.node)).or_default();
-                if selector.matches(&labels.apply(&spec.template.labels)) {
+                if selector.matches_with(|key| labels.get(&spec.template.labels, key)) {
                     *count += own.seen_by(rule);
                 }
                 if selector.matches(&spec.template.labels) {

@@ -6,7 +6,7 @@ use gantry_model::spec::{LabelSpread, Placement, ServiceAffinityRule, TaintEffec
 use crate::affinity_term::{AffinityTerm, TermKind};
 use crate::cache::SchedulerCache;
 use crate::constraint::{attribute, broken_constraint, untolerated};
-use crate::label_affinity::selects;
+use crate::label_affinity::{parse_selector, selects};
 use crate::request::Request;
 
 /// What each replica counts for that a domain has more than another, if the spread is only preferred. Affinities range up to 100.
@@ -15,7 +15,7 @@ const PREFERENCE: ServiceAffinityRule = ServiceAffinityRule::Weight(-50);
 impl SchedulerCache {
     /// Evaluates a spread rule of a request.
     pub(crate) fn spread_term(&mut self, request: &Request, spread: &LabelSpread) -> AffinityTerm {
-        let selected = self.selected(&request.namespace, &spread.selector, PREFERENCE);
+        let selected = self.selected(&request.namespace, &parse_selector(&spread.selector), PREFERENCE);
         let mut by_node = vec![0; self.nodes.len()];
         for ((_, node), count) in &selected {
             by_node[*node as usize] += count;

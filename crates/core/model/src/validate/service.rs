@@ -25,6 +25,11 @@ use crate::{ByteSize, MilliCpu, Name, system_ports};
 /// Longest window or period of an autoscaler, as in Kubernetes. The leader keeps its decisions in memory for that long.
 const SCALING_PERIOD_MAX: crate::DurationMs = crate::DurationMs::secs(3600);
 
+/// Maximum number of affinities, and of spreads, by label. Each visits the replicas that it may select for every placement.
+const LABEL_RULES_MAX: usize = 32;
+/// Maximum total size of the selectors of a placement. The leader parses them for every placement in their namespace.
+const SELECTORS_BYTES_MAX: usize = 16 << 10;
+
 impl ServiceSpec {
     /// Checks every rule and limit that concerns only this service.
     ///
@@ -162,9 +167,9 @@ fn placement(at: Field<'_>, placement: &Placement) {
                 });
         });
     at.key("label_affinity")
-        .list(&placement.label_affinity, RULES_MAX, label_affinity);
+        .list(&placement.label_affinity, LABEL_RULES_MAX, label_affinity);
     at.key("label_spread")
-        .list(&placement.label_spread, RULES_MAX, |at, spread| {
+        .list(&placement.label_spread, LABEL_RULES_MAX, |at, spread| {
             selector(at.key("selector"), &spread.selector);
             at.key("max_skew").within(spread.max_skew, 1..=u32::MAX);
         });
@@ -173,6 +178,16 @@ fn placement(at: Field<'_>, placement: &Placement) {
             at.key("name").length(budget.name.len(), PATH_BYTES_MAX);
             at.key("selector").length(budget.selector.len(), PATH_BYTES_MAX);
         });
+    at.key("selectors")
+        .length(selector_bytes(placement), SELECTORS_BYTES_MAX);
+}
+
+fn selector_bytes(placement: &Placement) -> usize {
+    let affinities = placement.label_affinity.iter();
+    let affinities = affinities.flat_map(|rule| rule.namespace_selector.iter().chain([&rule.selector]));
+    let spreads = placement.label_spread.iter().map(|spread| &spread.selector);
+    let budgets = placement.shared_budgets.iter().map(|budget| &budget.selector);
+    affinities.chain(spreads).chain(budgets).map(String::len).sum()
 }
 
 fn selector(at: Field<'_>, text: &str) {
@@ -423,5 +438,31 @@ where
         Some(ScaleTarget::Percent(percent)) => at.key("percent").within(percent, 1..=10_000),
         Some(ScaleTarget::Each(amount)) => at.key("each").within::<T>(amount, range),
         None => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn accepts(rules: usize, selector_length: usize) -> bool {
+        let rule = LabelAffinity {
+            selector: "a".repeat(selector_length),
+            namespaces: Vec::new(),
+            namespace_selector: None,
+            within: None,
+            rule: ServiceAffinityRule::AntiAffinity,
+        };
+        let rules = Placement {
+            label_affinity: vec![rule; rules],
+            ..Placement::default()
+        };
+        collect(|root| placement(root, &rules)).is_ok()
+    }
+
+    #[test]
+    fn rules_by_label_are_limited_in_number_and_total_size() {
+        assert!(accepts(LABEL_RULES_MAX, 1) && !accepts(LABEL_RULES_MAX + 1, 1));
+        assert!(accepts(4, PATH_BYTES_MAX) && !accepts(5, PATH_BYTES_MAX));
     }
 }

@@ -1,6 +1,7 @@
 //! Prepares everything a container needs before it can start. Each step is idempotent.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -243,9 +244,10 @@ async fn prepare_content(
             PrepareError::Failed(failure) => joins::failure_of(join, failure).into(),
             blocked @ (PrepareError::Blocked(_) | PrepareError::Unmounted(_)) => blocked,
         });
+        let mut targets = mount_targets(&container, &others);
         for mut mount in inherited? {
             let is_tmpfs = matches!(mount.source, ReadySource::Tmpfs { .. });
-            if !is_tmpfs && !container.mounts_at(&mount.target) && !covers(&others, &mount.target) {
+            if !is_tmpfs && targets.insert(PathBuf::from(&mount.target)) {
                 mount.read_only |= join.kind == JoinKind::ReadOnlyVolumes;
                 disable_copy(&mut mount);
                 others.push(mount);
@@ -279,6 +281,19 @@ async fn prepare_content(
         image,
         mounts: steps.apply(mounts).await?,
     })
+}
+
+/// Returns the targets that are taken, as a set, because a container can have and inherit thousands.
+fn mount_targets(container: &ContainerSpec, others: &[ReadyMount]) -> BTreeSet<PathBuf> {
+    let own = container.mounts.iter().map(|mount| &mount.target);
+    let shipped = container.project_mounts.iter().filter_map(|mount| mount.target());
+    let others = others.iter().map(|mount| &mount.target);
+    let images = container.image_mounts.iter().map(|mount| &mount.target);
+    own.chain(shipped)
+        .chain(images)
+        .chain(others)
+        .map(PathBuf::from)
+        .collect()
 }
 
 /// Returns the source of a mount of the Docker socket until [`open_docker_socket`] has replaced it. Nothing can exist at its path.

@@ -335,12 +335,14 @@ impl MountSteps {
         let is_claimed = item.spec.behavior.claimed_volumes();
         // An external volume may be a directory of the host.
         let sets_access = (is_claimed || template.fs_group.is_some()) && item.spec.external_volumes.is_empty();
+        let shared_mounts: BTreeMap<_, _> = container
+            .shared_mounts
+            .iter()
+            .map(|mount| (mount.target.as_str(), mount))
+            .collect();
         let mut by_target = BTreeMap::new();
         for mount in mounts {
-            let shared_mount = container
-                .shared_mounts
-                .iter()
-                .find(|shared| shared.target == mount.target);
+            let shared_mount = shared_mounts.get(mount.target.as_str());
             let volume = shared_mount.and_then(|shared| template.volume(&shared.volume));
             let subpath = mount.kind.subpath_mut().and_then(Option::take);
             let is_managed = matches!(mount.kind, MountKind::Volume { device: None, .. });

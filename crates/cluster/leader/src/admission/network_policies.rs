@@ -3,9 +3,7 @@
 //! **Invariant:** a write that makes no amount grow is always admitted, so a namespace above a limit can be repaired.
 
 use gantry_model::ApiError;
-use gantry_model::resource::{
-    Kind, LABEL_NAMESPACE_NAME, NetworkPolicy, NetworkPolicyPeer, Resource, ResourceKey, Spec,
-};
+use gantry_model::resource::{Kind, NetworkPolicy, Resource, ResourceKey, Spec};
 use gantry_state::{Key, Op};
 use serde_json::Value;
 
@@ -13,13 +11,12 @@ use super::TransactionBuilder;
 
 /// What is limited, with the maximum for one policy and for a namespace. A combination takes at most one packet rule on a node, and a
 /// named port one for each number that it has in a running pod.
-const LIMITS: [(&str, usize, usize); 6] = [
+const LIMITS: [(&str, usize, usize); 5] = [
     ("network policies", 1, 256),
     ("bytes of network policies", BYTES_MAX, 512 << 10),
     ("selector terms and exceptions", 1024, 2048),
     ("combinations of a peer and a port", 1024, 2048),
     ("named ports", 64, 256),
-    ("peers that can select several namespaces", 64, 128),
 ];
 
 /// Maximum size of one policy's `spec` as JSON.
@@ -84,49 +81,10 @@ fn size(resource: &Resource) -> Size {
     let document: Value = serde_json::from_slice(&generic.body.0).unwrap_or_default();
     let bytes = document["spec"].to_string().len();
     if bytes > BYTES_MAX {
-        return [1, bytes, 0, 0, 0, 0];
+        return [1, bytes, 0, 0, 0];
     }
     let policy = NetworkPolicy::parse(&generic.body.0).unwrap_or_default();
     let ports = policy.rules().flat_map(|rule| &rule.ports);
     let named_ports = ports.filter(|port| port.is_named()).count();
-    let wide_peers = policy
-        .rules()
-        .flat_map(|rule| &rule.peers)
-        .filter(|peer| is_wide(peer))
-        .count();
-    [1, bytes, policy.terms(), policy.combinations(), named_ports, wide_peers]
-}
-
-/// Whether a peer can compile to a list of all services of the cluster, of which each selected service gets a copy.
-fn is_wide(peer: &NetworkPolicyPeer) -> bool {
-    match peer {
-        NetworkPolicyPeer::Fixed(_) => false,
-        NetworkPolicyPeer::Selected { namespaces, .. } => namespaces
-            .as_ref()
-            .is_some_and(|selector| selector.required_labels().all(|(key, _)| key != LABEL_NAMESPACE_NAME)),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use gantry_model::resource::LabelSelector;
-
-    use super::*;
-
-    #[test]
-    fn a_peer_is_wide_unless_it_names_one_namespace() {
-        let named = format!("{LABEL_NAMESPACE_NAME}=shop");
-        for (text, expected) in [
-            (None, false),
-            (Some(named.as_str()), false),
-            (Some(""), true),
-            (Some("team=a"), true),
-        ] {
-            let peer = NetworkPolicyPeer::Selected {
-                namespaces: text.map(|text| LabelSelector::parse(text).unwrap()),
-                replicas: LabelSelector::default(),
-            };
-            assert_eq!(is_wide(&peer), expected, "{text:?}");
-        }
-    }
+    [1, bytes, policy.terms(), policy.combinations(), named_ports]
 }

@@ -60,6 +60,8 @@ pub(crate) struct Policies<'a> {
     network: &'a NodeNetwork,
     /// The services by namespace and name. A one-off command is also listed under the name of its service.
     named: BTreeMap<(&'a Name, &'a Name), Vec<&'a FrontendAssignment>>,
+    /// The services of each namespace.
+    by_namespace: BTreeMap<&'a Name, Vec<&'a FrontendAssignment>>,
     /// The chain of each list of rules that has been added.
     lists: BTreeMap<(&'a [PolicyRule], Side), String>,
     /// The set of each list of peers that has been resolved; `None` if they have no address.
@@ -70,7 +72,9 @@ pub(crate) struct Policies<'a> {
 impl<'a> Policies<'a> {
     pub(crate) fn new(network: &'a NodeNetwork) -> Self {
         let mut named: BTreeMap<(&Name, &Name), Vec<&FrontendAssignment>> = BTreeMap::new();
+        let mut by_namespace: BTreeMap<&Name, Vec<&FrontendAssignment>> = BTreeMap::new();
         for service in workloads(network) {
+            by_namespace.entry(&service.namespace).or_default().push(service);
             for name in service.one_off_of.iter().chain([&service.name]) {
                 named.entry((&service.namespace, name)).or_default().push(service);
             }
@@ -78,6 +82,7 @@ impl<'a> Policies<'a> {
         Self {
             network,
             named,
+            by_namespace,
             lists: BTreeMap::new(),
             sets: BTreeMap::new(),
             peers: PeerSets::new(),
@@ -259,7 +264,7 @@ impl<'a> Policies<'a> {
                     services.extend(known.into_iter().flatten().copied());
                 }
                 PolicyPeer::Namespace(namespace) => {
-                    services.extend(workloads(self.network).filter(|service| service.namespace == *namespace));
+                    services.extend(self.by_namespace.get(namespace).into_iter().flatten().copied());
                 }
                 PolicyPeer::Net(_) => {}
             }

@@ -67,7 +67,7 @@ pub struct SharedAssignments {
     pub policies: PolicyCache,
     /// Assignments that could not be built. They are retried when their object changes.
     failed: BTreeSet<AssignmentKey>,
-    /// The events of those failures and of quarantined nodes, until they are taken.
+    /// The events of those failures, of quarantined nodes and of oversized network policies, until they are taken.
     pub failures: Vec<NewEvent>,
 }
 

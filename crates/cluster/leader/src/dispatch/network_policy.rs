@@ -3,18 +3,21 @@
 //! **Invariant:** a selector is matched against the current labels of each replica, in the state that is being sent. No policy
 //! is copied into a spec, so no order of writes and no rollback leaves a pod without its policies.
 
+mod budget;
 mod compile;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use gantry_model::assignment::ReplicaPolicy;
+use gantry_model::event::EventKind;
 use gantry_model::object::{MapDiff, Service};
 use gantry_model::resource::{Kind, NetworkPolicy, ResourceKey, Spec};
 use gantry_model::{Name, ServiceId};
-use gantry_state::{Change, Key, Object, State};
+use gantry_state::{Change, Key, NewEvent, Object, State};
 
-use self::compile::{Compiled, compile, groups};
+use self::budget::ENTRIES_MAX;
+use self::compile::{Compiled, compile, groups, own_ingress};
 
 /// Returns whether the network policies of its namespace apply to the service.
 pub(super) fn has_networks(service: &Service) -> bool {
@@ -49,8 +52,7 @@ impl PolicyCache {
         let stored = has_networks(service).then(|| self.resolve(state, namespace));
         let is_placed = || state.replicas_of(service.id).any(|replica| replica.holds_resources());
         let stored = stored.flatten().filter(|_| is_placed());
-        let own = service.spec.policy.as_deref();
-        let own = own.map(|rules| compile(state, namespace, &[NetworkPolicy::of_service(rules)]));
+        let own = service.spec.policy.as_deref().map(own_ingress);
         if stored.is_none() && own.is_none() {
             return Vec::new();
         }
@@ -59,7 +61,7 @@ impl PolicyCache {
         for group in groups(state, service, &stored.keys) {
             // Neither the policies of the namespace nor that of the service widen the other.
             let mut ingress = stored.ingress(&group);
-            let mut required_ingress = own.as_ref().map(|own| own.ingress(&group)).unwrap_or_default();
+            let mut required_ingress = own.clone().unwrap_or_default();
             if ingress.is_empty() {
                 std::mem::swap(&mut ingress, &mut required_ingress);
             }
@@ -129,10 +131,10 @@ impl PolicyNamespaces {
     }
 
     /// Follows a batch of changes, and returns the services of the namespaces whose policies now resolve differently. `changed` are
-    /// the services that it touches in any way.
+    /// the services that it touches in any way. Policies that have outgrown their budget add to `warnings`.
     pub(super) fn follow(
         &mut self,
-        cache: &mut PolicyCache,
+        (cache, warnings): (&mut PolicyCache, &mut Vec<NewEvent>),
         states: [&State; 2],
         changes: &[Change],
         changed: &BTreeSet<ServiceId>,
@@ -161,6 +163,10 @@ impl PolicyNamespaces {
             let known = self.0.remove(namespace).flatten();
             let old = known.or_else(|| cache.resolve(before, namespace));
             let new = cache.resolve(state, namespace);
+            let [was_denied, denied] = [&old, &new].map(|policies| policies.as_ref()?.denied.clone());
+            if denied != was_denied {
+                warnings.extend(denied.and_then(|denied| budget_warning(state, namespace, &denied)));
+            }
             let differs = old != new;
             if new.is_some() {
                 self.0.insert(namespace.clone(), new);
@@ -173,6 +179,16 @@ impl PolicyNamespaces {
             .map(|service| service.id)
             .collect()
     }
+}
+
+/// Returns the event that says what the policies of a namespace deny beyond their budget. It is recorded for the first service.
+fn budget_warning(state: &State, namespace: &Name, denied: &str) -> Option<NewEvent> {
+    let service = state.services_in(namespace).find(|service| has_networks(service))?;
+    let message = format!(
+        "the network policies of namespace {namespace} need more than {ENTRIES_MAX} entries, so {denied}: \
+         merge rules, apply them to fewer pods, or select whole namespaces as peers"
+    );
+    Some(NewEvent::new(service.reference(), EventKind::Warning, message))
 }
 
 /// A change that may alter the peers of policies.

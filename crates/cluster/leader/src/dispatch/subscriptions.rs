@@ -232,9 +232,12 @@ impl Subscriptions {
             let selecting = states.into_iter().flat_map(|state| state.frontends_selecting(id));
             frontends.extend(selecting.map(|frontend| frontend.id).chain([id]));
         }
-        let policed = self
-            .policy_namespaces
-            .follow(&mut self.shared.policies, states, changes, &frontends);
+        let policed = self.policy_namespaces.follow(
+            (&mut self.shared.policies, &mut self.shared.failures),
+            states,
+            changes,
+            &frontends,
+        );
         frontends.extend(policed);
         for service in frontends {
             self.shared.ensure_base_version(&before, service);

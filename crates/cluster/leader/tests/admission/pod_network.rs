@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use gantry_leader::admission::policy::check_write;
 use gantry_leader::admission::{self, resources};
+use gantry_leader::dispatch::Subscriptions;
 use gantry_model::assignment::AssignmentKey;
 use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::object::{NodeFacts, Replica, ReplicaMetadata};
@@ -95,6 +96,27 @@ impl Cluster {
         backends
             .map(|(endpoint, port)| format!("{}:{port}", endpoint.address))
             .collect()
+    }
+
+    /// Adds services without replicas to a namespace.
+    fn add_services(&mut self, namespace: &str, count: usize) {
+        let names: Vec<String> = (0..count).map(|number| format!("web-{number}")).collect();
+        let services: Vec<_> = names.iter().map(|name| (name.as_str(), pod("web", 80))).collect();
+        self.apply(&Application {
+            namespace: name(namespace),
+            ..application(&services)
+        });
+    }
+
+    /// Creates a policy for all of `shop` that repeats an ingress rule, and returns the dispatcher's warnings.
+    fn repeat_rule(&mut self, rule: &Value, count: usize) -> String {
+        let written = policy(json!({"ingress": vec![rule; count]}));
+        let created = resources::create(&self.state, &self.env, &written).expect("it is valid");
+        let mut subscriptions = Subscriptions::of(self.state.clone());
+        subscriptions.open(NodeId(1));
+        let (_, changes) = self.state.apply(self.state.revision() + 1, 1, &created.transaction);
+        subscriptions.changed(self.state.clone(), &changes);
+        format!("{:?}", subscriptions.take_failures())
     }
 
     fn db_policies(&self) -> Value {
@@ -360,7 +382,7 @@ fn a_policy_follows_the_labels_of_each_replica() {
 fn nodes_get_the_new_policy_when_a_peer_appears_or_its_namespace_is_labeled() {
     let mut cluster = Cluster::with_db();
     let key = AssignmentKey::Frontend(cluster.service("db").id);
-    let rule = json!({"from": [{"namespaceSelector": {"matchLabels": {"team": "a"}}}]});
+    let rule = json!({"from": [{"namespaceSelector": {"matchLabels": {"team": "a"}}, "podSelector": any_app()}]});
     let created = resources::create(&cluster.state, &cluster.env, &policy(json!({"ingress": [rule]})));
     assert!(
         cluster
@@ -391,6 +413,58 @@ fn nodes_get_the_new_policy_when_a_peer_appears_or_its_namespace_is_labeled() {
     };
     let applied = admission::apply(&cluster.state, &cluster.env, &bank, false).expect("it is valid");
     assert!(cluster.pending_after(&applied.transaction, NodeId(1)).contains(&key));
+}
+
+fn any_app() -> Value {
+    json!({"matchExpressions": [{"key": "app", "operator": "Exists"}]})
+}
+
+#[test]
+fn a_whole_namespace_is_one_peer() {
+    let mut cluster = Cluster::with_db();
+    cluster.add_services("shop", 50);
+    cluster.add_services("bank", 50);
+    let rule = json!({"from": [{"namespaceSelector": {}}]});
+    assert_eq!(cluster.repeat_rule(&rule, 200), "[]");
+    let expected = vec![json!({"from": ["bank/*", "shop/*"]}); 200];
+    assert_eq!(cluster.db_policies()[0]["ingress"], json!([expected]));
+}
+
+#[test]
+fn a_namespace_that_overfills_the_policies_of_another_loses_only_its_own_access() {
+    // 200 rules for 20 services have room for about 110 peers each.
+    for (services, peers, is_excluded) in [(50, 71, false), (150, 21, true)] {
+        let mut cluster = Cluster::with_db();
+        cluster.add_services("shop", 19);
+        cluster.add_services("bank", 1);
+        cluster.add_services("flood", services);
+        let rule = json!({"from": [{"namespaceSelector": {}, "podSelector": any_app()}]});
+        let warnings = cluster.repeat_rule(&rule, 200);
+        assert_eq!(
+            warnings.contains("no pod of namespace flood:"),
+            is_excluded,
+            "{warnings}"
+        );
+        let assigned = cluster.assigned(cluster.service("db").id);
+        let entries: usize = assigned.policies[0].ingress[0].iter().map(|rule| rule.from.len()).sum();
+        assert_eq!(entries, 200 * peers);
+    }
+}
+
+#[test]
+fn policies_beyond_their_budget_fail_closed() {
+    let selected = json!({"from": [{"podSelector": any_app()}]});
+    let fixed = json!({"ports": [{"port": 80}]});
+    for (rule, count, reason) in [
+        (selected, 10, "no pod of namespace shop"),
+        (fixed, 1000, "allow no connection"),
+    ] {
+        let mut cluster = Cluster::with_db();
+        cluster.add_services("shop", 250);
+        let warnings = cluster.repeat_rule(&rule, count);
+        assert!(warnings.contains(reason), "{warnings}");
+        assert_eq!(cluster.db_policies()[0]["ingress"], json!([[]]));
+    }
 }
 
 #[test]

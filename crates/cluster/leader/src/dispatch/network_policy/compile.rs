@@ -16,6 +16,9 @@ use gantry_model::spec::{PolicyPeer, PolicyPorts, PolicyRule, Protocol, ServiceS
 use gantry_model::{Name, QualifiedName, ReplicaId, ServiceId};
 use gantry_state::State;
 
+use super::budget::{Budget, ENTRIES_MAX, SERVICE_PARTS};
+use super::has_networks;
+
 /// Some policies with the peers that they have in one state.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Compiled {
@@ -24,6 +27,8 @@ pub(super) struct Compiled {
     pub(super) keys: BTreeSet<String>,
     /// Whether it depends on other namespaces.
     pub(super) is_cluster_wide: bool,
+    /// What is denied because the policies exceed their budget.
+    pub(super) denied: Option<String>,
 }
 
 /// Empty lists allow everything, so a rule whose lists match nothing is dropped.
@@ -52,13 +57,20 @@ struct Compiler<'a> {
     /// The namespace of the policies.
     namespace: &'a Name,
     keys: BTreeSet<String>,
-    /// The groups of each service that a peer has matched.
+    /// The groups of each service that a selector has matched.
     groups: BTreeMap<ServiceId, Vec<Group<'a>>>,
     /// The labels of the namespaces that have services, once a peer needs them.
     namespaces: Option<BTreeMap<&'a Name, BTreeMap<String, String>>>,
+    /// The number of services with networks, in each namespace that a peer has selected.
+    sizes: BTreeMap<&'a Name, usize>,
+    budget: Budget<'a>,
+    /// How often each entry of the current policy counts.
+    copies: usize,
+    /// The selectors of namespaces and replicas of the rules so far. Rules with the same ones share a set of addresses on a node.
+    sets: BTreeSet<Vec<(Option<LabelSelector>, LabelSelector)>>,
 }
 
-/// Compiles policies of a namespace.
+/// Compiles the policies of a namespace. If they exceed their budget, the result allows less than they do.
 pub(super) fn compile(state: &State, namespace: &Name, policies: &[NetworkPolicy]) -> Compiled {
     let selectors = policies.iter().flat_map(NetworkPolicy::selectors);
     let mut compiler = Compiler {
@@ -67,16 +79,41 @@ pub(super) fn compile(state: &State, namespace: &Name, policies: &[NetworkPolicy
         keys: selectors.flat_map(LabelSelector::keys).map(String::from).collect(),
         groups: BTreeMap::new(),
         namespaces: None,
+        sizes: BTreeMap::new(),
+        budget: Budget::default(),
+        copies: 0,
+        sets: BTreeSet::new(),
+    };
+    let fitting = compiler.within_budget(policies);
+    let excluded = &compiler.budget.excluded;
+    let denied = match (&fitting, excluded.first()) {
+        (None, _) => Some("they allow no connection".to_string()),
+        (Some(_), Some(first)) => Some(match excluded.len() - 1 {
+            0 => format!("their peers match no pod of namespace {first}"),
+            others => format!("their peers match no pod of namespace {first} and {others} more"),
+        }),
+        (Some(_), None) => None,
     };
     Compiled {
-        policies: policies.iter().map(|policy| compiler.policy(policy)).collect(),
+        policies: fitting.unwrap_or_else(|| vec![compiler.policy(&NetworkPolicy::deny_all())]),
         is_cluster_wide: compiler.namespaces.is_some(),
         keys: compiler.keys,
+        denied,
     }
 }
 
-/// Returns the group of the current revision, followed by those of the earlier ones that have placed replicas. A replica is a group
-/// of its own if it differs from its template in one of `keys`.
+/// Returns the lists of ingress rules for the policy that a service declares, which has no selectors or port names.
+pub(super) fn own_ingress(rules: &[PolicyRule]) -> Vec<Vec<PolicyRule>> {
+    let mut rules = rules.to_vec();
+    for rule in &mut rules {
+        rule.from.sort_unstable();
+        rule.from.dedup();
+    }
+    distinct(vec![rules])
+}
+
+/// Returns the group of the current template, followed by those of the placed replicas that differ from it in their ports or in one of
+/// `keys`. A replica is a group of its own if it overrides one of `keys`.
 pub(super) fn groups<'a>(state: &'a State, service: &'a Service, keys: &BTreeSet<String>) -> Vec<Group<'a>> {
     let mut placed: BTreeMap<(u32, Option<ReplicaId>), Vec<Ipv4Addr>> = BTreeMap::new();
     for replica in state
@@ -102,7 +139,10 @@ pub(super) fn groups<'a>(state: &'a State, service: &'a Service, keys: &BTreeSet
     let mut groups = vec![group(&service.spec, None, current)];
     for ((number, replica), addresses) in placed {
         let revision = state.revision_of(service.id, number);
-        groups.extend(revision.map(|revision| group(&revision.spec, replica, addresses)));
+        match revision.map(|revision| group(&revision.spec, replica, addresses)) {
+            Some(other) if other.is_like(&groups[0], keys) => groups[0].addresses.extend(other.addresses),
+            other => groups.extend(other),
+        }
     }
     groups
 }
@@ -171,6 +211,12 @@ impl Group<'_> {
         selector.selects(&self.service.name, &self.labels)
     }
 
+    fn is_like(&self, other: &Self, keys: &BTreeSet<String>) -> bool {
+        let mut present = self.labels.keys().chain(other.labels.keys());
+        present.all(|key| !keys.contains(key) || self.labels.get(key) == other.labels.get(key))
+            && self.spec.template.ports().eq(other.spec.template.ports())
+    }
+
     /// The first port of a name counts.
     fn named_port(&self, name: &str, protocol: Protocol) -> Option<u16> {
         let index = self.named_ports.get_or_init(|| {
@@ -185,34 +231,88 @@ impl Group<'_> {
 }
 
 impl<'a> Compiler<'a> {
+    /// Compiles the policies without the namespaces that do not fit; `None` if they are too large whatever their peers match.
+    fn within_budget(&mut self, policies: &[NetworkPolicy]) -> Option<Vec<CompiledPolicy>> {
+        let mut remaining = ENTRIES_MAX;
+        let mut all_copies = Vec::new();
+        for policy in policies {
+            let entries: usize = policy
+                .rules()
+                .map(|rule| rule.peers.len().max(1) + rule.ports.len())
+                .sum();
+            let copies = if entries == 0 { 0 } else { self.count_copies(policy) };
+            remaining = remaining.checked_sub(entries * copies)?;
+            all_copies.push(copies);
+        }
+        // Each further group also repeats the policy that its service declares.
+        for groups in self.groups.values() {
+            let own = groups[0].spec.policy.as_deref().unwrap_or_default();
+            let entries: usize = own.iter().map(|rule| rule.from.len().max(1) + rule.ports.len()).sum();
+            remaining = remaining.checked_sub(entries * (groups.len() - 1) * SERVICE_PARTS)?;
+        }
+        // The first pass finds all exclusions, so there are at most two.
+        loop {
+            self.budget.start(remaining);
+            self.sets.clear();
+            let mut finished = Vec::new();
+            for (policy, copies) in policies.iter().zip(&all_copies) {
+                self.copies = *copies;
+                finished.push(self.policy(policy));
+            }
+            if !self.budget.is_exceeded {
+                return Some(finished);
+            }
+        }
+    }
+
+    /// Returns how often the entries of a policy count. Services without replicas are included, so that placing one changes no policy.
+    fn count_copies(&mut self, policy: &NetworkPolicy) -> usize {
+        let selection = self.matching(&[self.namespace], &policy.selector);
+        let counts = groups_per_service(&selection);
+        selection
+            .len()
+            .max(SERVICE_PARTS * counts.into_values().max().unwrap_or(1))
+    }
+
+    /// Once the budget is exceeded, further rules are counted but not kept.
     fn policy(&mut self, policy: &NetworkPolicy) -> CompiledPolicy {
         let mut ingress = Vec::new();
         for rule in policy.ingress.iter().flatten() {
-            let selection = self.select(&rule.peers);
-            ingress.extend(
-                self.peers(&rule.peers, &selection)
-                    .map(|from| (from, rule.ports.clone())),
-            );
+            let peers = self.peers(&rule.peers);
+            if !self.budget.is_exceeded {
+                ingress.extend(peers.map(|from| (from, rule.ports.clone())));
+            }
         }
-        let egress = policy.egress.as_ref();
+        let mut egress = Vec::new();
+        for rule in policy.egress.iter().flatten() {
+            let rules = self.egress(rule);
+            if !self.budget.is_exceeded {
+                egress.extend(rules);
+            }
+        }
         CompiledPolicy {
             selector: policy.selector.clone(),
             ingress: policy.ingress.is_some().then_some(ingress),
-            egress: egress.map(|rules| rules.iter().flat_map(|rule| self.egress(rule)).collect()),
+            egress: policy.egress.is_some().then_some(egress),
         }
     }
 
     /// A port name stands for the port of each destination, so it yields one rule per number.
     fn egress(&mut self, rule: &NetworkPolicyRule) -> Vec<PolicyRule> {
-        let mut selection = self.select(&rule.peers);
-        let peers = self.peers(&rule.peers, &selection);
+        let peers = self.peers(&rule.peers);
         let mut rules = Vec::from_iter(peers.and_then(|from| rule_of(&from, &rule.ports, None)));
         rules.extend(self.dns_rule(rule));
-        if rule.peers.is_empty() && rule.ports.iter().any(NetworkPolicyPort::is_named) {
-            selection = self.select(&[NetworkPolicyPeer::Selected {
-                namespaces: Some(LabelSelector::default()),
-                replicas: LabelSelector::default(),
-            }]);
+        if !rule.ports.iter().any(NetworkPolicyPort::is_named) {
+            return rules;
+        }
+        let mut selection = Selection::new();
+        if rule.peers.is_empty() {
+            selection = self.select(Some(&LabelSelector::default()), &LabelSelector::default());
+        }
+        for peer in &rule.peers {
+            if let NetworkPolicyPeer::Selected { namespaces, replicas } = peer {
+                selection.extend(self.select(namespaces.as_ref(), replicas));
+            }
         }
         for port in rule.ports.iter().filter(|port| port.is_named()) {
             let mut by_number: BTreeMap<PolicyPorts, Selection> = BTreeMap::new();
@@ -269,73 +369,130 @@ impl<'a> Compiler<'a> {
     }
 
     /// Returns the fixed peers and the selected replicas; `None` if there are peers and they match nothing.
-    fn peers(&self, peers: &[NetworkPolicyPeer], selection: &Selection) -> Option<Vec<PolicyPeer>> {
-        let mut found = self.replicas(selection);
+    fn peers(&mut self, peers: &[NetworkPolicyPeer]) -> Option<Vec<PolicyPeer>> {
+        let mut found = BTreeSet::new();
+        let mut whole: BTreeSet<&'a Name> = BTreeSet::new();
+        let mut selection = Selection::new();
+        let mut selectors = Vec::new();
         for peer in peers {
-            if let NetworkPolicyPeer::Fixed(fixed) = peer {
-                found.insert(fixed.clone());
+            match peer {
+                NetworkPolicyPeer::Fixed(fixed) => {
+                    found.insert(fixed.clone());
+                }
+                NetworkPolicyPeer::Selected { namespaces, replicas } => {
+                    selectors.push((namespaces.clone(), replicas.clone()));
+                    if replicas.is_everything() {
+                        whole.extend(self.namespaces_matching(namespaces.as_ref()));
+                    } else {
+                        selection.extend(self.select(namespaces.as_ref(), replicas));
+                    }
+                }
             }
         }
+        let is_new_set = self.sets.insert(selectors);
+        for namespace in whole {
+            if is_new_set {
+                self.charge_services(namespace);
+            }
+            self.budget.charge(namespace, self.copies);
+            found.insert(PolicyPeer::Namespace(namespace.clone()));
+        }
+        found.extend(self.replicas(&selection));
         (found.is_empty() == peers.is_empty()).then(|| found.into_iter().collect())
     }
 
     /// Returns a whole service if all its groups are selected, and otherwise the addresses of the selected replicas.
-    fn replicas(&self, selection: &Selection) -> BTreeSet<PolicyPeer> {
+    fn replicas(&mut self, selection: &Selection) -> BTreeSet<PolicyPeer> {
+        let counts = groups_per_service(selection);
         let mut found = BTreeSet::new();
         for &(id, position) in selection {
             let groups = &self.groups[&id];
-            let Group { service, addresses, .. } = &groups[position];
-            if selection.range((id, 0)..(id, groups.len())).count() == groups.len() {
+            let service: &'a Service = groups[position].service;
+            let before = found.len();
+            if counts[&id] == groups.len() {
                 let namespace = service.namespace.clone();
                 let name = service.name.clone();
                 found.insert(PolicyPeer::Service(QualifiedName { namespace, name }));
             } else {
-                found.extend(
-                    addresses
-                        .iter()
-                        .map(|address| PolicyPeer::Net(Ipv4Net::new(*address, 32))),
-                );
+                let addresses = groups[position].addresses.iter();
+                found.extend(addresses.map(|address| PolicyPeer::Net(Ipv4Net::new(*address, 32))));
             }
+            self.budget
+                .charge(&service.namespace, (found.len() - before) * self.copies);
         }
         found
     }
 
-    fn select(&mut self, peers: &[NetworkPolicyPeer]) -> Selection {
-        let state = self.state;
-        let mut selection = Selection::new();
-        for peer in peers {
-            let NetworkPolicyPeer::Selected { namespaces, replicas } = peer else {
-                continue;
-            };
-            let namespaces = self.namespaces_matching(namespaces.as_ref());
-            let services = state.services_matching(&namespaces, replicas).into_iter();
-            for service in services.filter(|service| !service.networks.is_empty()) {
-                let known = self
-                    .groups
-                    .entry(service.id)
-                    .or_insert_with(|| groups(state, service, &self.keys));
-                let selected = known.iter().enumerate().filter(|(_, group)| group.matches(replicas));
-                selection.extend(selected.map(|(position, _)| (service.id, position)));
+    /// Returns the groups that a peer selects, and counts the search.
+    fn select(&mut self, namespaces: Option<&LabelSelector>, replicas: &LabelSelector) -> Selection {
+        let namespaces = self.namespaces_matching(namespaces);
+        // Only a required label is looked up in an index.
+        if replicas.required_labels().next().is_none() {
+            for &namespace in &namespaces {
+                self.charge_services(namespace);
             }
+        }
+        let selection = self.matching(&namespaces, replicas);
+        for (id, count) in groups_per_service(&selection) {
+            let service: &'a Service = self.groups[&id][0].service;
+            self.budget.charge(&service.namespace, count);
         }
         selection
     }
 
+    /// Returns the groups that a selector matches in the sorted namespaces.
+    fn matching(&mut self, namespaces: &[&Name], selector: &LabelSelector) -> Selection {
+        let state = self.state;
+        let mut selection = Selection::new();
+        let services = state.services_matching(namespaces, selector).into_iter();
+        for service in services.filter(|service| has_networks(service)) {
+            let known = self
+                .groups
+                .entry(service.id)
+                .or_insert_with(|| groups(state, service, &self.keys));
+            let selected = known.iter().enumerate().filter(|(_, group)| group.matches(selector));
+            selection.extend(selected.map(|(position, _)| (service.id, position)));
+        }
+        selection
+    }
+
+    /// Counts one entry for each service of a namespace.
+    fn charge_services(&mut self, namespace: &'a Name) {
+        let state = self.state;
+        let services = state.services_in(namespace).filter(|service| has_networks(service));
+        let size = *self.sizes.entry(namespace).or_insert_with(|| services.count());
+        self.budget.charge(namespace, size);
+    }
+
+    /// Returns the selected namespaces in order, without those that the budget excludes.
     fn namespaces_matching(&mut self, selector: Option<&LabelSelector>) -> Vec<&'a Name> {
         let state = self.state;
+        let excluded = &self.budget.excluded;
         let Some(selector) = selector else {
-            return vec![self.namespace];
+            return Vec::from_iter((!excluded.contains(self.namespace)).then_some(self.namespace));
         };
         let all = self.namespaces.get_or_insert_with(|| {
-            let names: BTreeSet<&Name> = state.services().map(|service| &service.namespace).collect();
+            let services = state.services().filter(|service| has_networks(service));
+            let names: BTreeSet<&Name> = services.map(|service| &service.namespace).collect();
             names
                 .into_iter()
                 .map(|name| (name, namespace_labels(state, name)))
                 .collect()
         });
         let selected = all.iter().filter(|(_, labels)| selector.matches(labels));
-        selected.map(|(name, _)| *name).collect()
+        selected
+            .map(|(name, _)| *name)
+            .filter(|name| !excluded.contains(*name))
+            .collect()
     }
+}
+
+fn groups_per_service(selection: &Selection) -> BTreeMap<ServiceId, usize> {
+    let mut counts: BTreeMap<ServiceId, usize> = BTreeMap::new();
+    for (id, _) in selection {
+        *counts.entry(*id).or_default() += 1;
+    }
+    counts
 }
 
 fn namespace_labels(state: &State, namespace: &Name) -> BTreeMap<String, String> {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Name, NodeId};
 
-/// The most images that a node is asked to prepare at a time, which bounds the size of its facts. Nothing waits for further ones.
+/// The most images that a node is asked to prepare at a time, which bounds the size of its facts. Further ones wait for a place.
 pub const PREPARED_IMAGES_MAX: usize = 256;
 
 /// What a node prepares for the successor of a replica, or for a pending replica that is to preempt others there.

@@ -13,7 +13,7 @@ use gantry_proto::api::Chunk;
 use gantry_proto::internal::pull_volume_request::Piece;
 use gantry_proto::internal::{DescribeMoveReply, DescribeMoveRequest, MovedVolume, PullVolumeRequest};
 use gantry_rpc::task;
-use gantry_rpc::turns::Turn;
+use gantry_rpc::turns::{Turn, Turns};
 use gantry_volume_sync::{Control, Pass, SendOptions};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -193,11 +193,9 @@ impl Moves {
         })?
     }
 
-    /// Like [`Self::admit`], and waits for one of the move's turns. Only its target gets one, and the phase may change meanwhile.
+    /// Like [`Self::admit`], and waits for one of the move's turns.
     async fn admit_in_turn(&self, access: &Access) -> Result<(MoveAssignment, Turn), ApiError> {
-        self.admit(access).await?;
-        let turn = self.target_calls.acquire(&access.id.to_string()).await;
-        Ok((self.admit(access).await?, turn))
+        in_turn(&self.target_calls, access.id, || self.admit(access)).await
     }
 
     /// Serves `NodeAgent.DescribeMove` to an agent.
@@ -309,4 +307,43 @@ fn missing_start() -> ApiError {
 
 pub(super) fn denied(id: MoveId, reason: &str) -> ApiError {
     ApiError::denied(format!("move {id}"), reason)
+}
+
+/// Waits for a turn of a move. It admits the call before, so that only the target queues, and after, because the phase may change.
+async fn in_turn<T, F>(turns: &Turns, id: MoveId, admit: impl Fn() -> F) -> Result<(T, Turn), ApiError>
+where
+    F: Future<Output = Result<T, ApiError>>,
+{
+    admit().await?;
+    let turn = turns.acquire(&id.to_string()).await;
+    Ok((admit().await?, turn))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{Ready, ready};
+
+    use futures::FutureExt;
+    use gantry_model::{ApiError, MoveId};
+
+    use super::{Turns, denied, in_turn};
+    use crate::moves::CALLS_PER_MOVE_MAX;
+
+    fn allow() -> Ready<Result<(), ApiError>> {
+        ready(Ok(()))
+    }
+
+    fn deny() -> Ready<Result<(), ApiError>> {
+        ready(Err(denied(MoveId(1), "not the target")))
+    }
+
+    #[test]
+    fn only_the_third_call_of_the_same_target_waits() {
+        let turns = Turns::per_user(CALLS_PER_MOVE_MAX);
+        let calls = [1, 1, 1, 2].map(|id| in_turn(&turns, MoveId(id), allow).now_or_never());
+        assert_eq!(calls.each_ref().map(Option::is_some), [true, true, false, true]);
+        assert!(matches!(in_turn(&turns, MoveId(1), deny).now_or_never(), Some(Err(_))));
+        drop(calls);
+        assert!(in_turn(&turns, MoveId(1), allow).now_or_never().is_some());
+    }
 }

@@ -15,3 +15,17 @@ pub fn reserve_selectors(share: &Share, text_bytes: usize) -> Result<Reservation
         bytes => share.reserve(bytes * PARSED_FACTOR),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_long_selectors_count_against_the_caller() {
+        for (text_bytes, expected) in [(128, 0), (1128, 128_000)] {
+            let reservation = reserve_selectors(&Share::default(), text_bytes).unwrap();
+            let text = format!("{reservation:?}");
+            assert!(text.contains(&format!("bytes: {expected} ")), "{text}");
+        }
+    }
+}

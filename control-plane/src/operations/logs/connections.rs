@@ -11,6 +11,8 @@ use gantry_model::{ApiError, NodeId};
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_rpc::limiter::{Reservation, Share};
 use gantry_rpc::{Channels, LOG_WINDOW_BYTES, Remote};
+use tonic::body::Body;
+use tonic::client::GrpcService;
 use tonic::transport::Channel;
 
 use crate::context::Context;
@@ -64,7 +66,46 @@ impl Connections {
             _connection: connection,
             _stream: stream,
         };
-        let client = NodeAgentClient::new(channel).max_decoding_message_size(RECORD_BYTES_MAX);
-        Ok((client, memory))
+        Ok((log_client(channel), memory))
+    }
+}
+
+fn log_client<T: GrpcService<Body, ResponseBody = Body>>(transport: T) -> NodeAgentClient<T> {
+    NodeAgentClient::new(transport).max_decoding_message_size(RECORD_BYTES_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use axum::http::{Request, Response};
+    use bytes::Bytes;
+    use gantry_proto::api::{LogRecord, LogsRequest};
+    use http_body_util::Full;
+    use prost::Message;
+
+    use super::*;
+
+    /// Returns a gRPC response with one uncompressed record.
+    fn response(bytes: usize) -> Response<Body> {
+        let record = LogRecord {
+            replica: "a".repeat(bytes),
+            ..LogRecord::default()
+        };
+        let mut frame = vec![0_u8];
+        frame.extend(u32::try_from(record.encoded_len()).unwrap().to_be_bytes());
+        frame.extend(record.encode_to_vec());
+        Response::new(Body::new(Full::new(Bytes::from(frame))))
+    }
+
+    #[tokio::test]
+    async fn an_oversized_record_of_a_node_is_refused() {
+        for (bytes, expected) in [(16 << 10, None), (RECORD_BYTES_MAX, Some(tonic::Code::OutOfRange))] {
+            let node =
+                tower::service_fn(move |_: Request<Body>| std::future::ready(Ok::<_, Infallible>(response(bytes))));
+            let reply = log_client(node).logs(LogsRequest::default()).await.unwrap();
+            let error = reply.into_inner().message().await.err();
+            assert_eq!(error.as_ref().map(tonic::Status::code), expected);
+        }
     }
 }

@@ -305,4 +305,20 @@ mod tests {
         assert_eq!(cache.digest(key(0)), Some(digest));
         assert!(!cache.path("digests", key(1)).exists());
     }
+
+    #[test]
+    fn the_freed_bytes_saturate() {
+        let dir = tempfile::tempdir().unwrap();
+        let cache = Cache::open(dir.path()).unwrap();
+        let record = CacheRecord {
+            chain: Digest::from_bytes([1; 32]),
+            size: 1 << 63,
+            description: String::new(),
+            created_at: Timestamp(0),
+            used_at: Timestamp(0),
+        };
+        *cache.records() = [(key(0), record.clone()), (key(1), record)].into();
+        let pruned = cache.prune(&BTreeSet::new(), DurationMs(0), &gantry_env::System, true);
+        assert_eq!(pruned.unwrap().freed, u64::MAX);
+    }
 }

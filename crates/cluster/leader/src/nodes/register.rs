@@ -756,4 +756,17 @@ mod tests {
         owner.name = "reinstalled".to_string();
         assert_eq!(registered(&mut state, &owner).facts.tunnel_key, taken);
     }
+
+    #[test]
+    fn the_conditions_of_a_node_are_limited() {
+        use gantry_model::object::{NODE_CONDITIONS_MAX, NodeCondition};
+
+        let mut state = state();
+        let mut node = registered(&mut state, &node_info(1, "a"));
+        node.facts.conditions = (0..=NODE_CONDITIONS_MAX)
+            .map(|number| NodeCondition::DiskUnwritable(number.to_string()))
+            .collect();
+        crate::nodes::declared::validate(&state, &mut node, Timestamp(3));
+        assert_eq!(node.facts.conditions.len(), NODE_CONDITIONS_MAX);
+    }
 }

@@ -4,8 +4,10 @@ use std::path::PathBuf;
 
 use gantry_image_store::{ManifestKind, Platform, Store};
 use gantry_model::build::{BuildEvent, BuildOutputKind, cache_context};
+use gantry_model::resource::NAMESPACE_IMAGE_PREFIX;
 use gantry_model::spec::Provenance;
 use gantry_model::{Digest, ImageReference};
+use serde_json::{Value, json};
 
 use crate::support::{Lab, Recording, can_run};
 
@@ -330,7 +332,7 @@ fn provenance_is_attached_on_request() {
         .store
         .open_blob(manifest(reported.digest).layers[0].digest)
         .expect("here");
-    let statement: serde_json::Value = serde_json::from_reader(statement).expect("JSON");
+    let statement: Value = serde_json::from_reader(statement).expect("JSON");
     assert_eq!(statement["subject"][0]["digest"]["sha256"], image.hex());
     let base = lab.store.resolve(&reference("busybox")).expect("here");
     let material = &statement["predicate"]["materials"][0];
@@ -376,4 +378,36 @@ fn run_for_a_foreign_architecture_fails_with_a_hint() {
         error.hint.contains("--node") && error.hint.contains("qemu-user-static"),
         "{error}"
     );
+}
+
+/// Writes an index into an image layout, and returns its descriptor. `number` makes its digest unique.
+fn write_index(lab: &Lab, number: usize, members: &[Value]) -> Value {
+    let media_type = "application/vnd.oci.image.index.v1+json";
+    let annotations = json!({"number": number.to_string()});
+    let text = json!({"schemaVersion": 2, "mediaType": media_type, "manifests": members, "annotations": annotations})
+        .to_string();
+    let digest = Digest::from_bytes(<sha2::Sha256 as sha2::Digest>::digest(&text).into());
+    lab.write(&format!("blobs/sha256/{}", digest.hex()), &text);
+    json!({"mediaType": media_type, "digest": digest.to_string(), "size": text.len()})
+}
+
+#[test]
+fn a_namespace_imports_few_manifests_of_a_layout() {
+    if !can_run() {
+        return;
+    }
+    let mut lab = Lab::new();
+    let members: Vec<Value> = (1..=64).map(|number| write_index(&lab, number, &[])).collect();
+    let top = write_index(&lab, 0, &members);
+    lab.write(
+        "index.json",
+        &json!({"schemaVersion": 2, "manifests": [top]}).to_string(),
+    );
+    let dir = lab.context();
+    lab.extra_contexts.insert("tool".to_string(), dir);
+    lab.request.tags = vec![format!("{NAMESPACE_IMAGE_PREFIX}shop/app")];
+    let contexts = &mut lab.request.spec.additional_contexts;
+    contexts.insert("tool".to_string(), "oci-layout:///layout".to_string());
+    let error = lab.try_build("FROM tool\n").0.expect_err("too many manifests");
+    assert!(error.reason.contains("more than 64 manifests"), "{error}");
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 
 use crate::fake::{FakeRegistry, Fault, Response};
-use crate::image::{Image, digest_of};
+use crate::image::{INDEX_OCI, Image, digest_of, index_of};
 use crate::{Steps, anonymous, client, plain, reference, store, with_short_stall_timeout};
 
 async fn pull(client: &Client, store: &Arc<Store>, registry: &FakeRegistry) -> Result<Pulled> {
@@ -596,4 +596,26 @@ async fn a_manifest_with_too_many_layers_is_refused_before_any_download() {
     let error = pulled.expect_err("too many layers").to_api_error();
     assert!(error.reason.contains("layers"), "{error}");
     assert!(registry.requests_matching("/blobs/").is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nested_indexes_share_the_limit_on_entries() {
+    let (registry, image) = with_image(&[10]).await;
+    let inner = index_of(&[("amd64", &image); gantry_registry_client::limits::INDEX_CHILDREN_MAX]);
+    registry.add_manifest("app", "inner", INDEX_OCI, &inner);
+    let entry =
+        serde_json::json!({"mediaType": INDEX_OCI, "digest": digest_of(&inner).to_string(), "size": inner.len()});
+    let outer = serde_json::json!({"schemaVersion": 2, "mediaType": INDEX_OCI, "manifests": [entry]});
+    registry.add_manifest("app", "outer", INDEX_OCI, outer.to_string().as_bytes());
+    let (_dir, store) = store();
+    let request = PullRequest {
+        reference: &reference(&registry, "app:outer"),
+        platforms: Platforms::All,
+        keychain: &anonymous(),
+        unpack: false,
+        reuse: Reuse::Any,
+    };
+    let pulled = client(plain(&[&registry])).pull(&store, request, &|_: Step| {}).await;
+    let error = pulled.expect_err("too many entries").to_api_error();
+    assert!(error.reason.contains("index has more than"), "{error}");
 }

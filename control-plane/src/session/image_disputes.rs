@@ -166,8 +166,7 @@ struct Manifest {
     config: Option<Descriptor>,
     #[serde(deserialize_with = "or_default")]
     layers: Vec<Descriptor>,
-    #[serde(deserialize_with = "or_default")]
-    manifests: Vec<Descriptor>,
+    manifests: Option<Vec<Descriptor>>,
     subject: Option<Descriptor>,
 }
 
@@ -198,7 +197,12 @@ struct Declarations {
 
 /// Returns the metadata that the manifest itself has.
 fn describe(bytes: &[u8]) -> Result<ManifestMetadata, serde_json::Error> {
-    let manifest: Manifest = serde_json::from_slice(bytes)?;
+    let mut manifest: Manifest = serde_json::from_slice(bytes)?;
+    // For an agent, a document with members is an index. Nobody has had to present its blobs, so they may be those of a private image.
+    if manifest.manifests.is_some() || manifest.config.is_none() {
+        manifest.config = None;
+        manifest.layers.clear();
+    }
     let config_type = manifest.config.as_ref().map(|config| config.media_type.clone());
     let (kind, default_type) = match config_type.as_deref() {
         None => (ManifestKind::Index, INDEX_OCI),
@@ -215,14 +219,19 @@ fn describe(bytes: &[u8]) -> Result<ManifestMetadata, serde_json::Error> {
             });
         }
     }
-    let members: BTreeSet<Digest> = manifest.manifests.iter().map(|member| member.digest).collect();
+    let members: BTreeSet<Digest> = manifest
+        .manifests
+        .iter()
+        .flatten()
+        .map(|member| member.digest)
+        .collect();
     let media_type = manifest.media_type.filter(|given| !given.is_empty());
     Ok(ManifestMetadata {
         media_type: media_type.unwrap_or_else(|| default_type.to_string()),
         size: ByteSize(bytes.len() as u64),
         kind,
         blobs,
-        manifests: members.into_iter().filter(|_| kind == ManifestKind::Index).collect(),
+        manifests: members.into_iter().collect(),
         subject: manifest.subject.map(|subject| subject.digest),
         artifact_type: manifest.artifact_type.or(config_type),
         ..ManifestMetadata::default()
@@ -285,6 +294,19 @@ mod tests {
         state.apply(3, 1, &transaction);
         assert_eq!(state.image(&digest.to_string()).unwrap().manifest, real);
         assert_eq!(disputed(&state, &report(digest, &real)), None);
+    }
+
+    #[test]
+    fn a_correction_gives_an_index_no_blobs() {
+        let blob = serde_json::json!({"digest": digest_of(b"private")});
+        for index in [
+            serde_json::json!({"manifests": [], "layers": [blob]}),
+            serde_json::json!({"manifests": [], "config": blob}),
+        ] {
+            let metadata = describe(index.to_string().as_bytes()).unwrap();
+            assert_eq!(metadata.kind, ManifestKind::Index);
+            assert!(metadata.blobs.is_empty(), "{index}");
+        }
     }
 
     #[test]

@@ -12,7 +12,7 @@ use gantry_model::{ByteSize, Digest, ImageReference};
 use crate::blobs::StagedBlob;
 use crate::catalog::{Entry, IndexEntry};
 use crate::config::ImageConfig;
-use crate::document::{Document, Index, Manifest, invalid};
+use crate::document::{Document, Manifest, invalid};
 use crate::error::{ImageError, Result};
 use crate::layer_record::chain_ids;
 use crate::lease::GcNode;
@@ -103,8 +103,6 @@ impl<'a> Batch<'a> {
     pub(crate) fn commit(mut self, images: Vec<NewImage>) -> Result<Vec<ImageInfo>> {
         let mut entries = Entries::default();
         for image in &images {
-            let store = self.store;
-            let _slot = store.parse_slots.acquire();
             self.register(image.manifest, image, INDEX_DEPTH_MAX, &mut entries)?;
         }
         self.store.update(|catalog| {
@@ -133,7 +131,9 @@ impl<'a> Batch<'a> {
 
     fn register(&mut self, digest: Digest, image: &NewImage, depth: usize, entries: &mut Entries) -> Result<()> {
         self.pin(digest);
-        match Document::parse(digest, &self.store.blobs.read_document(digest)?)? {
+        let store = self.store;
+        let slot = store.parse_slots.acquire();
+        match Document::parse(digest, &store.blobs.read_document(digest)?)? {
             Document::Manifest(manifest) => {
                 let mut entry = self.entry(digest, &manifest, image)?;
                 if digest == image.manifest {
@@ -145,14 +145,23 @@ impl<'a> Batch<'a> {
             Document::Index(_) if depth == 0 => {
                 Err(invalid(format!("index {digest}"), "indexes are nested too deeply"))
             }
-            Document::Index(index) => self.register_index(digest, &index, image, depth, entries),
+            Document::Index(index) => {
+                let entry = IndexEntry {
+                    manifests: index.preferred_order(),
+                    subject: index.subject.as_ref().map(|subject| subject.digest),
+                };
+                // Each member queues for a slot of its own, because there can be thousands.
+                drop(index);
+                drop(slot);
+                self.register_index(digest, entry, image, depth, entries)
+            }
         }
     }
 
     fn register_index(
         &mut self,
         digest: Digest,
-        index: &Index,
+        index: IndexEntry,
         image: &NewImage,
         depth: usize,
         entries: &mut Entries,
@@ -167,15 +176,12 @@ impl<'a> Batch<'a> {
             accepts_assembled: true,
         };
         let mut missing = None;
-        for descriptor in &index.manifests {
-            let is_trusted = image.trusts_members || self.store.state().catalog.contains(descriptor.digest);
-            if !is_trusted
-                || self.store.blobs.size(descriptor.digest).is_none()
-                || !entries.visited.insert(descriptor.digest)
-            {
+        for &member in &index.manifests {
+            let is_trusted = image.trusts_members || self.store.state().catalog.contains(member);
+            if !is_trusted || self.store.blobs.size(member).is_none() || !entries.visited.insert(member) {
                 continue;
             }
-            match self.register(descriptor.digest, &child, depth - 1, entries) {
+            match self.register(member, &child, depth - 1, entries) {
                 Ok(()) => {}
                 // An index may be stored with only some of its images.
                 Err(error @ ImageError::Incomplete { .. }) => missing = Some(error),
@@ -183,14 +189,11 @@ impl<'a> Batch<'a> {
             }
         }
         let is_present = |digest: &Digest| entries.images.contains_key(digest) || entries.indexes.contains_key(digest);
-        let mut listed = index.manifests.iter().map(|descriptor| descriptor.digest);
-        if !image.allow_artifact && !listed.any(|digest| is_present(&digest)) {
+        if !image.allow_artifact && !index.manifests.iter().any(is_present) {
             let count = index.manifests.len();
             return Err(missing.unwrap_or(ImageError::Incomplete { digest, missing: count }));
         }
-        let manifests = index.preferred_order();
-        let subject = index.subject.as_ref().map(|subject| subject.digest);
-        entries.indexes.insert(digest, IndexEntry { manifests, subject });
+        entries.indexes.insert(digest, index);
         Ok(())
     }
 

@@ -4,13 +4,19 @@
 
 use std::sync::{Condvar, Mutex, PoisonError};
 
-const SLOTS: usize = 4;
+const SLOTS: u64 = 4;
 
-/// A semaphore for blocking threads.
+/// A semaphore for blocking threads, which get their slots in the order of arrival.
 #[derive(Debug, Default)]
 pub(crate) struct ParseSlots {
-    taken: Mutex<usize>,
+    counts: Mutex<Counts>,
     released: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct Counts {
+    requested: u64,
+    released: u64,
 }
 
 /// Released when dropped.
@@ -19,17 +25,21 @@ pub(crate) struct ParseSlot<'a>(&'a ParseSlots);
 impl ParseSlots {
     /// Blocks until a slot is free.
     pub(crate) fn acquire(&self) -> ParseSlot<'_> {
-        let taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
-        let waited = self.released.wait_while(taken, |taken| *taken == SLOTS);
-        *waited.unwrap_or_else(PoisonError::into_inner) += 1;
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let ticket = counts.requested;
+        counts.requested += 1;
+        drop(
+            self.released
+                .wait_while(counts, |counts| ticket >= counts.released + SLOTS),
+        );
         ParseSlot(self)
     }
 }
 
 impl Drop for ParseSlot<'_> {
     fn drop(&mut self) {
-        *self.0.taken.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
-        self.0.released.notify_one();
+        self.0.counts.lock().unwrap_or_else(PoisonError::into_inner).released += 1;
+        self.0.released.notify_all();
     }
 }
 
@@ -38,17 +48,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn threads_take_turns_with_the_last_slot() {
+    fn a_thread_that_releases_the_last_slot_queues_behind_the_others() {
         let slots = ParseSlots::default();
         let _held: Vec<_> = (1..SLOTS).map(|_| slots.acquire()).collect();
         std::thread::scope(|scope| {
-            for _ in 0..16 {
-                scope.spawn(|| {
-                    let _slot = slots.acquire();
-                    std::thread::yield_now();
-                    assert_eq!(*slots.taken.lock().unwrap(), SLOTS);
-                });
+            let last = slots.acquire();
+            let waiter = scope.spawn(|| drop(slots.acquire()));
+            while slots.counts.lock().unwrap().requested == SLOTS && !waiter.is_finished() {
+                std::thread::yield_now();
             }
+            assert_eq!(slots.counts.lock().unwrap().released, 0);
+            drop(last);
+            let _again = slots.acquire();
+            assert_eq!(slots.counts.lock().unwrap().released, 2);
         });
     }
 }

@@ -593,6 +593,10 @@ fn without_references(info: &ImageInfo) -> api::ImageInfo {
     }
 }
 
+fn sync_file_system(directory: &std::path::Path) -> std::io::Result<()> {
+    Ok(rustix::fs::syncfs(std::fs::File::open(directory)?)?)
+}
+
 #[async_trait]
 impl Images for NodeImages {
     fn progress(&self, image: Digest) -> Option<super::ImageProgress> {
@@ -624,6 +628,15 @@ impl Images for NodeImages {
         }
         self.schedule_hashing();
         Ok(ready)
+    }
+
+    async fn flush(&self, image: ReadyImage) {
+        // All layers are on one file system.
+        if let Some(layer) = image.layers.into_iter().next()
+            && let Err(error) = blocking(move || sync_file_system(&layer)).await
+        {
+            tracing::warn!(%error, image = %image.digest, "failed to write an image to disk");
+        }
     }
 
     async fn pull_at_start(&self, replica: ReplicaId, container: &Container) -> Result<String, ApiError> {

@@ -375,6 +375,9 @@ pub trait Images: Send + Sync + 'static {
     /// the image, or empty. Dropping the future cancels it.
     async fn ensure(&self, namespace: &str, container: &ContainerSpec) -> Result<ReadyImage, Failure>;
 
+    /// Waits until the kernel has written the files of an image to disk. A failure is only logged, because the image is usable anyway.
+    async fn flush(&self, image: ReadyImage);
+
     /// Returns how far [`Self::ensure`] is with an image, or for a while afterwards its final figures; `None` if it needed no fetch.
     fn progress(&self, image: Digest) -> Option<ImageProgress>;
 

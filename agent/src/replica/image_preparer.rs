@@ -147,12 +147,12 @@ async fn fetch(shared: &Shared, request: &ImageRequest, permits: &Turns) -> Resu
         ..ContainerSpec::default()
     };
     let _permit = permits.acquire(request.namespace.as_str()).await;
-    shared
-        .drivers
-        .images
-        .ensure(request.namespace.as_str(), &container)
-        .await
-        .map(drop)
+    let images = &shared.drivers.images;
+    let image = images.ensure(request.namespace.as_str(), &container).await?;
+    // Unmounting an overlay syncs the whole file system of its upper directory. So the stop of the old replica would wait for the new
+    // image's dirty pages, while nothing serves.
+    images.flush(image).await;
+    Ok(())
 }
 
 /// Updates the report, unless the request has been withdrawn. Only success replaces a failure, so that retries write nothing to Raft.

@@ -59,6 +59,7 @@ pub(crate) struct State {
     pub(crate) launch_fails: Option<i32>,
     /// Number of preparations that fail before one succeeds.
     pub(crate) image_failures: u32,
+    pub(crate) image_flushes: u32,
     /// Number of releases that fail before one succeeds.
     pub(crate) release_failures: u32,
     /// Whether programs ignore their stop signal.
@@ -289,6 +290,10 @@ impl Runtime for FakeHost {
 impl Images for FakeHost {
     fn progress(&self, _image: Digest) -> Option<crate::drivers::ImageProgress> {
         None
+    }
+
+    async fn flush(&self, _image: ReadyImage) {
+        self.state().image_flushes += 1;
     }
 
     async fn ensure(&self, _namespace: &str, container: &ContainerSpec) -> Result<ReadyImage, Failure> {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use gantry_datapath::{Connection, Connections, ListeningPorts, Transfer};
 use gantry_model::assignment::{Assignment, AssignmentKey, ReplicaAssignment};
+use gantry_model::object::{ImageRequest, PreparationState};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{HealthCheck, HealthTest, PortMode, PortSpec, Protocol, RestartPolicy};
 use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId, Timestamp};
@@ -599,6 +600,32 @@ async fn preparation_is_retried_until_the_image_arrives() {
     .await;
     agent.until_phase(1, Phase::Running).await;
     assert_eq!(agent.observed(1).message, "");
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_prepared_image_is_on_disk_but_a_start_does_not_wait_for_that() {
+    let fixture = Fixture::new();
+    let mut agent = fixture.start();
+    agent.begin_session().await;
+    agent.send_full(vec![item(1)]).await;
+    agent.until_phase(1, Phase::Running).await;
+    assert_eq!(fixture.machine.state().image_flushes, 0);
+
+    let mut node = crate::testing::node();
+    node.images_to_prepare.push(ImageRequest {
+        namespace: "shop".parse().unwrap(),
+        digest: format!("sha256:{}", "b".repeat(64)),
+        image: "web:v2".to_string(),
+    });
+    agent.send_delta(vec![Assignment::Node(node)], Vec::new()).await;
+    until("the image is reported as ready", || {
+        let info = agent.shared.dynamic_info.borrow();
+        let mut reports = info.prepared_images.values().flatten();
+        reports.any(|report| report.state == PreparationState::Ready)
+    })
+    .await;
+    assert_eq!(fixture.machine.state().image_flushes, 1);
     agent.stop().await;
 }
 

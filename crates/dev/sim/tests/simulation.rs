@@ -248,3 +248,8 @@ fn evicted_pod_is_drained_if_a_service_selects_it() {
     script.steps.remove(0);
     assert_eq!(violated_invariant(&script, None), None);
 }
+
+#[test]
+fn eviction_counts_a_drained_pod_and_its_successor_once() {
+    assert_eq!(violated_invariant(&load_script("16287"), None), None);
+}

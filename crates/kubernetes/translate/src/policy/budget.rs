@@ -1,12 +1,13 @@
 //! PodDisruptionBudgets. Each is a shared budget of the services that it selects. An eviction checks its status, which also counts
 //! DaemonSets.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use gantry_kube_objects::json::parse_time;
 use gantry_kube_objects::selector::LabelSelector;
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
-use gantry_model::object::{Replica, Service};
+use gantry_model::object::{Replica, Service, Slot};
 use gantry_model::phase::Phase;
 use gantry_model::spec::{Amount, Mode, ServiceSpec, SharedBudget};
 use gantry_model::{DurationMs, ServiceId, Timestamp};
@@ -111,7 +112,9 @@ pub(super) fn status(state: &State, budget: &Value) -> Value {
         let number = |is_counted: &dyn Fn(&Replica) -> bool| {
             let counted = state.replicas_of(service.id).filter(|replica| is_counted(replica));
             let counted = counted.filter(|replica| selector.matches(&state.replica_labels(replica)));
-            u32::try_from(counted.count()).unwrap_or(u32::MAX)
+            // A pod and its successor count once, because the old one stops without consulting the budget.
+            let slots: BTreeSet<Slot> = counted.map(|replica| replica.slot).collect();
+            u32::try_from(slots.len()).unwrap_or(u32::MAX)
         };
         expected = expected.saturating_add(match service.spec.mode {
             _ if is_relative

@@ -198,7 +198,7 @@ struct Declarations {
 /// Returns the metadata that the manifest itself has.
 fn describe(bytes: &[u8]) -> Result<ManifestMetadata, serde_json::Error> {
     let mut manifest: Manifest = serde_json::from_slice(bytes)?;
-    // For an agent, a document with members is an index. Nobody has had to present its blobs, so they may be those of a private image.
+    // For an agent, a document with members is an index. No node has had to present its blobs, so they may be those of a private image.
     if manifest.manifests.is_some() || manifest.config.is_none() {
         manifest.config = None;
         manifest.layers.clear();

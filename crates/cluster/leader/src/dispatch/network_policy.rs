@@ -181,7 +181,7 @@ impl PolicyNamespaces {
     }
 }
 
-/// Returns the event that says what the policies of a namespace deny beyond their budget. It is recorded for the first service.
+/// Returns the event that reports what the policies of a namespace deny beyond their budget. It is recorded for the first service.
 fn budget_warning(state: &State, namespace: &Name, denied: &str) -> Option<NewEvent> {
     let service = state.services_in(namespace).find(|service| has_networks(service))?;
     let message = format!(

@@ -162,6 +162,12 @@ impl WaitingGang<'_> {
         plan
     }
 
+    /// Returns the groups of the [collected](Self::collect_requests) requests that only lack room, each with how many must fit.
+    pub fn demand(&self) -> impl Iterator<Item = (Vec<Request>, usize)> + use<> {
+        let groups = self.groups().into_iter().map(|group| (group.requests, group.needed));
+        groups.filter(|(requests, needed)| requests.len() >= (*needed).max(1))
+    }
+
     /// Divides the requests into those that complete the gang, those that enlarge it, and those that it does not need, such as
     /// successors in slots that are still filled.
     fn groups(&self) -> [Group; 3] {

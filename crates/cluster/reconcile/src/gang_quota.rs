@@ -1,7 +1,8 @@
 //! What a quota must have room for before a workload of a gang creates its first replica. Pending replicas count against quotas, so two
 //! gangs would otherwise each take a part of one, and wait for the rest.
 //!
-//! Out of scope: pods without a workload, which are admitted one by one.
+//! Pods without a workload are admitted one by one. While another gang waits for such pods, a pod needs room for the rest of its own
+//! gang. As in the banker's algorithm, the gang that was admitted last can then complete, and frees the room for the one before it.
 
 use std::collections::BTreeSet;
 
@@ -63,6 +64,33 @@ impl<'a> GangDemand<'a> {
         counted
             .map(|(member, count)| measure.of(&member.spec).saturating_mul(*count as u64))
             .fold(0, u64::saturating_add)
+    }
+}
+
+/// Returns how many pods the gang of a new pod still lacks, and another gang that also waits for pods, if there are both.
+pub(crate) fn find_competitor<'a>(state: &'a State, pod: &'a Service) -> Option<(usize, &'a str)> {
+    let own = pod.gang().filter(|_| pod.metadata.single_replica.is_some())?;
+    let missing = Some(count_unsubmitted(state, pod)).filter(|missing| *missing > 0)?;
+    let mut seen = BTreeSet::from([own.name.as_str()]);
+    for other in state.services_in(&pod.namespace) {
+        if let Some(gang) = other.gang()
+            && other.metadata.single_replica.is_some()
+            && seen.insert(gang.name.as_str())
+            && count_unsubmitted(state, other) > 0
+        {
+            return Some((missing, gang.name.as_str()));
+        }
+    }
+    None
+}
+
+/// Returns how many pods have yet to be submitted before the waiting members of a service's gang can start.
+fn count_unsubmitted(state: &State, service: &Service) -> usize {
+    let members: Vec<&Service> = state.gang_members(service).collect();
+    let slots = GangSlots::of(state, &members);
+    match slots.vacancies.is_empty() {
+        true => 0,
+        false => slots.required().saturating_sub(slots.size),
     }
 }
 

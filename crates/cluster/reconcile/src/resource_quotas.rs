@@ -13,7 +13,7 @@ use gantry_model::resource::{GenericType, Kind, Measure, ReplicaQuota, Resource,
 use gantry_model::spec::ServiceSpec;
 use gantry_state::{Key, Op, Precondition, State};
 
-use crate::gang_quota::GangDemand;
+use crate::gang_quota::{GangDemand, find_competitor};
 use crate::peak_usage::{peak_demand, peak_total, replicas_max};
 use crate::quota_usage::{Accounting, quota_usage, stopping_usage};
 
@@ -247,6 +247,34 @@ pub fn check_countable(before: &State, after: &State, written: &Service) -> Resu
                 )),
                 missing => Refusal::unspecified(name, measure, missing),
             });
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a new pod leaves room for the rest of its gang, if another gang also waits for pods. The rest are taken to be like it.
+///
+/// # Errors
+/// Names the total and the other gang.
+pub fn check_gang_room(before: &State, after: &State, written: &Service) -> Result<(), Refusal> {
+    if before.service(written.id).is_some() {
+        return Ok(());
+    }
+    let Some((missing, other)) = find_competitor(after, written) else {
+        return Ok(());
+    };
+    let namespace = &written.namespace;
+    for (stored, quota) in replica_quotas(before, namespace).filter(|(_, quota)| quota.applies_to(&written.spec)) {
+        for (measure, hard) in &quota.hard {
+            let requested = measure.of(&written.spec).saturating_mul(missing as u64 + 1);
+            let used = quota_usage(before, namespace, &quota, measure);
+            if requested > 0 && used.saturating_add(requested) > *hard {
+                let amounts = [requested, used, *hard].map(|amount| measure.format(amount));
+                let exceeded = Refusal::exceeded(stored.metadata.name.as_str(), &measure.to_string(), &amounts);
+                return Err(Refusal::NoRoom(format!(
+                    "{exceeded}; while gang {other} waits for pods, a pod needs room for the rest of its own gang"
+                )));
+            }
         }
     }
     Ok(())

@@ -1,12 +1,15 @@
 //! Stops incomplete gangs that hold the room which another incomplete gang needs.
 //!
 //! **Invariant:** a gang is stopped only within its disruption budgets, and only if one of at least its priority then becomes complete.
+//! **Invariant:** of two incomplete gangs, at least one may stop the other.
+
+use std::collections::BTreeSet;
 
 use gantry_model::object::{Availability, Replica, StopCause, StopReason};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::GANG_REPLICAS_MAX;
 use gantry_model::{ReplicaId, ServiceId};
-use gantry_scheduler::{GangRoom, Request, SchedulerCache};
+use gantry_scheduler::{GangRoom, SchedulerCache};
 use gantry_state::{Op, State};
 
 use super::{GangPlan, Group, WaitingGang, waiting_gangs};
@@ -19,7 +22,7 @@ const CANDIDATES_MAX: usize = 16;
 impl WaitingGang<'_> {
     /// Adds the stops after which the overdue group fits, or explains that a budget forbids them.
     pub(super) fn break_deadlock(&self, view: &View<'_>, cache: &SchedulerCache, group: &Group, plan: &mut GangPlan) {
-        let candidates = self.candidates(view, cache, group);
+        let candidates = self.candidates(view, cache);
         let all: Vec<&WaitingGang<'_>> = candidates.iter().collect();
         if room_without(view, cache, group, &all).is_none() {
             return;
@@ -51,23 +54,24 @@ impl WaitingGang<'_> {
         plan.room = Some(room);
     }
 
-    /// Returns the overdue gangs that may be stopped for the group, the least important first.
-    fn candidates<'a>(&self, view: &View<'a>, cache: &SchedulerCache, group: &Group) -> Vec<WaitingGang<'a>> {
+    /// Returns the overdue gangs that may be stopped for this one, the least important first.
+    fn candidates<'a>(&self, view: &View<'a>, cache: &SchedulerCache) -> Vec<WaitingGang<'a>> {
         let state = view.state;
         let own = self.members[0];
-        let lost = group
-            .requests
-            .iter()
-            .filter(|request| self.has_lost_node(state, request));
-        // An editor can bring about every other loss.
-        let services: Vec<ServiceId> = match lost.count() == group.requests.len() {
-            true => state.services_with_gang().collect(),
-            false => state.services_in(&own.namespace).map(|service| service.id).collect(),
-        };
+        let services: Vec<ServiceId> = state.services_with_gang().collect();
         let mut others = waiting_gangs(state, &services);
+        // An editor can make a gang incomplete at will, which must not take the room of another namespace's gang after a failure.
+        let has_external_loss = self.has_external_loss(state);
+        let may_stop = |other: &WaitingGang<'_>| {
+            has_external_loss
+                || other.members[0].namespace == own.namespace
+                || other.priority() < self.priority()
+                || !other.has_external_loss(state)
+        };
         others.retain(|other| {
             other.members[0].id != own.id
                 && other.priority() <= self.priority()
+                && may_stop(other)
                 && !other.slots.running.is_empty()
                 && other.slots.present < other.slots.required()
                 && !other.pending.iter().any(|replica| cache.is_nominated(replica.id))
@@ -83,21 +87,20 @@ impl WaitingGang<'_> {
         candidates
     }
 
-    /// Whether a request replaces a replica of the same revision whose node has failed, or was removed or drained.
-    fn has_lost_node(&self, state: &State, request: &Request) -> bool {
-        let Some(last) = self.slots.last_placed.get(&(request.service, request.slot)) else {
-            return false;
-        };
-        let node = last.node.and_then(|id| state.node(id));
-        let is_gone = node.is_none_or(|node| !state.is_ready(node.id) || node.availability == Availability::Drain);
-        let was_interrupted = last.is_active()
-            || last.observed.phase == Phase::Lost
-            || last.is_stopped_by_node()
-            || matches!(
-                last.desired_reason.cause(),
-                Some(StopCause::NodeDown | StopCause::Evicted)
-            );
-        is_gone && was_interrupted && last.revision == request.revision
+    /// Whether the gang would be complete but for what its own namespace does not control.
+    fn has_external_loss(&self, state: &State) -> bool {
+        let mut lost = BTreeSet::new();
+        for pending in &self.pending {
+            let slot = (pending.service, pending.slot);
+            if !self.slots.filled.contains(&slot)
+                && let Some(last) = self.slots.last_placed.get(&slot)
+                && last.revision == pending.revision
+                && (has_lost_node(state, last) || was_preempted_by_other_namespace(last))
+            {
+                lost.insert(slot);
+            }
+        }
+        self.slots.present + lost.len() >= self.slots.required()
     }
 
     fn is_overdue(&self, view: &View<'_>) -> bool {
@@ -134,6 +137,25 @@ impl WaitingGang<'_> {
                 .extend(shared(state, member).into_iter().flat_map(|budget| budget.members));
         }
     }
+}
+
+/// Whether the replica was interrupted because its node has failed, or was removed or drained.
+fn has_lost_node(state: &State, replica: &Replica) -> bool {
+    let node = replica.node.and_then(|id| state.node(id));
+    let is_gone = node.is_none_or(|node| !state.is_ready(node.id) || node.availability == Availability::Drain);
+    let was_interrupted = replica.is_active()
+        || replica.observed.phase == Phase::Lost
+        || replica.is_stopped_by_node()
+        || matches!(
+            replica.desired_reason.cause(),
+            Some(StopCause::NodeDown | StopCause::Evicted)
+        );
+    is_gone && was_interrupted
+}
+
+fn was_preempted_by_other_namespace(replica: &Replica) -> bool {
+    let preemptor = replica.desired_reason.preempted_by();
+    preemptor.is_some_and(|service| service.namespace.as_str() != replica.namespace.as_str())
 }
 
 /// Returns where a group that has no room fits once these gangs have exited.

@@ -14,8 +14,8 @@ use gantry_model::object::Service;
 use gantry_model::resource::{FIELD_SETTINGS, Kind};
 use gantry_model::{ApiError, Cause, ErrorCode, Name};
 use gantry_reconcile::{
-    Refusal, check_countable, check_demand, check_stopping, limit_ranges, lock_quota, replicas_max, resource_quotas,
-    starts_replicas,
+    Refusal, check_countable, check_demand, check_gang_room, check_stopping, limit_ranges, lock_quota, replicas_max,
+    resource_quotas, starts_replicas,
 };
 use gantry_state::{Change, Key, Object as Record, Op, Outcome, State, Table, Transaction};
 use serde_json::{Value, json};
@@ -179,6 +179,7 @@ fn check_services(before: &State, after: &State, ops: &[Op]) -> Result<(), ApiEr
         check_demand(before, after, service).map_err(|refusal| {
             ApiError::exhausted(service.object(), refusal.to_string()).hint("scale down or delete other workloads")
         })?;
+        check_gang_room(before, after, service).map_err(|refusal| exceeded(service.namespace.as_str(), &refusal))?;
         if starts_replicas(before, after, service) {
             starting.insert(&service.namespace);
         }

@@ -58,6 +58,26 @@ fn a_gang_takes_no_part_of_a_quota() {
 }
 
 #[test]
+fn interleaved_pods_of_two_gangs_do_not_divide_a_quota() {
+    let pod = |gang| format!("{{{}, spec: {{containers: [{{name: main}}]}}}}", metadata(gang, 3));
+    // With a quota of 6 both gangs fit, and nothing is refused.
+    for (hard, refused) in [(3, "b1 b2 b3"), (4, "b2 b3"), (6, "")] {
+        let mut cluster = Cluster::new();
+        cluster.apply("ResourceQuota/team", &format!("spec: {{hard: {{pods: {hard}}}}}"));
+        for name in ["a1", "b1", "a2", "b2", "a3", "b3"] {
+            let result = cluster.try_apply(&format!("Pod/{name}"), &pod(&name[..1]));
+            match refused.contains(name) {
+                true => assert_refused(result, 403, "exceeded quota"),
+                false => assert!(result.is_ok(), "{name} with a quota of {hard}"),
+            }
+        }
+        cluster.wait(1);
+        let pods = cluster.named_pods();
+        assert!(pods.starts_with("a1 v1 Ready, a2 v1 Ready, a3 v1 Ready"), "{pods}");
+    }
+}
+
+#[test]
 fn a_gang_that_would_have_no_effect_is_reported() {
     let mut cluster = Cluster::new();
     cluster.apply("Pod/a", "metadata: {labels: {scheduling.x-k8s.io/pod-group: train}}");

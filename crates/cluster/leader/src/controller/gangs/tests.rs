@@ -338,6 +338,42 @@ fn no_gang_stops_against_its_budget_or_for_a_lower_priority() {
     cluster.assert_waits(1, "a disruption budget forbids");
 }
 
+/// Lets a service of `namespace` preempt one replica of a gang.
+fn preempt_member(cluster: &mut Cluster, gang: u64, namespace: &str, id: u64) {
+    let mut spec = urgent(plain(1));
+    let constraint = format!("node.hostname == {}", cluster.node_of(gang).name);
+    spec.placement.constraints.push(constraint.parse().unwrap());
+    cluster.apply_in(namespace, id, spec);
+    cluster.settle();
+}
+
+#[test]
+fn preemption_leaves_no_deadlock_between_namespaces() {
+    for (first, second, expected) in [
+        ("other", "other", [3, 0, 1, 1]),
+        ("team1", "team2", [3, 0, 1, 1]),
+        ("team1", "other", [0, 3, 1, 1]),
+    ] {
+        let mut cluster = damaged(&vec![member("a", 3, None); 2], 0);
+        preempt_member(&mut cluster, 1, first, 3);
+        preempt_member(&mut cluster, 2, second, 4);
+        assert_eq!(cluster.settle(), [2, 2, 1, 1]);
+        assert_eq!(cluster.settle_after_timeout(), expected, "{first}, {second}");
+        assert_eq!(cluster.settle_after_timeout(), expected, "{first}, {second}");
+    }
+}
+
+#[test]
+fn replicas_beyond_the_minimum_cause_no_deadlock_between_namespaces() {
+    let mut cluster = damaged(&vec![member("a", 3, Some(3)); 2], 0);
+    for id in [1, 2] {
+        cluster.apply_in(&format!("team{id}"), id, member("a", 5, Some(3)));
+        cluster.lose_node_of(id);
+    }
+    assert_eq!(cluster.settle(), [2, 2]);
+    assert_eq!(cluster.settle_after_timeout(), [4, 0]);
+}
+
 #[test]
 fn raising_a_minimum_stops_no_gang_of_another_namespace() {
     let mut cluster = damaged(&[member("a", 1, Some(1)), member("a", 3, None)], 0);

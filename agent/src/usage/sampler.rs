@@ -7,6 +7,7 @@ use gantry_lifecycle::{ContainerEvent, Event};
 use gantry_model::phase::Phase;
 use gantry_model::spec::{ReplicaTemplate, Usage};
 use gantry_model::{ByteSize, DurationMs, MilliCpu, ReplicaId, Timestamp};
+use gantry_runtime::Handle;
 
 use super::history::Values;
 use super::{ReplicaKey, STEP};
@@ -96,12 +97,25 @@ impl Sampler {
                     demand.cpu += MilliCpu(reading.millis_since(previous));
                 }
             }
+            self.renew_limit_marks(key.id, &spec.template);
             let narrow = |value: u64| u32::try_from(value).unwrap_or(u32::MAX);
             rows.extend(total.map(|(cpu, memory)| (key, [narrow(cpu), narrow(memory >> 10), 1])));
         }
         let readings = &self.readings;
         self.oom_kills.retain(|container, _| readings.contains_key(container));
         (self, rows)
+    }
+
+    /// Keeps a memory limit that was reached before this sample from being blamed for a later OOM kill.
+    fn renew_limit_marks(&self, replica: ReplicaId, template: &ReplicaTemplate) {
+        let own = template.all().map(|container| &container.resources);
+        let mut resources = own.chain(template.resources.as_deref());
+        if resources.any(|resources| resources.memory_limit.is_some()) {
+            let handles = template
+                .container_ids(replica)
+                .filter_map(|id| self.containers.supervised(id));
+            Handle::renew_limit_marks(&Vec::from_iter(handles));
+        }
     }
 
     fn report_oom_kill(&self, replica: ReplicaId, template: &ReplicaTemplate, container: ReplicaId) {

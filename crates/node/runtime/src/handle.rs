@@ -7,7 +7,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use gantry_cgroup::{Group, Layout};
@@ -24,10 +24,7 @@ use nix::sys::stat::Mode;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::HandleError;
-
-/// The cgroup of all shims, below the agent's parent cgroup.
-pub(crate) const SHIMS: &str = "shims";
+use crate::{HandleError, oom_cause};
 
 /// Bundle file with the [`ContainerRecord`].
 pub(crate) const CONTAINER_FILE: &str = "container.json";
@@ -39,9 +36,6 @@ pub(crate) struct ContainerRecord {
     pub(crate) cgroup_parent: String,
     /// The boot in which the bundle was last prepared.
     pub(crate) boot: String,
-    /// The [marks](Group::mark_memory_limit) of its own cgroup and of the shared one at the start of this run. Both outlive a run.
-    #[serde(default)]
-    pub(crate) limit_marks: [u64; 2],
 }
 
 /// Returns the ID of the current boot; empty if the kernel has none.
@@ -167,15 +161,17 @@ impl Handle {
     /// Returns whose memory ran out, given that a process of the container was OOM-killed; `None` if its cgroup is gone.
     #[must_use]
     pub fn oom_cause(&self) -> Option<OomCause> {
-        let record = read_record::<ContainerRecord>(&self.bundle, CONTAINER_FILE).ok()??;
-        let [own_mark, shared_mark] = record.limit_marks;
-        if self.group.has_reached_memory_limit(own_mark).ok()? {
-            return Some(OomCause::ContainerLimit);
+        oom_cause::attribute(&self.bundle, &self.group)
+    }
+
+    /// Lets the memory limits that the containers of one replica have reached so far explain no later OOM kill. Call it periodically.
+    pub fn renew_limit_marks(containers: &[Arc<Self>]) {
+        // On cgroup v1, the mark of the shared limit is common to all of them.
+        for container in containers {
+            oom_cause::attribute(&container.bundle, &container.group);
         }
-        // The cgroup that also holds the shims is that of the whole node.
-        match self.group.parent_without(SHIMS) {
-            Some(shared) if shared.has_reached_memory_limit(shared_mark).ok()? => Some(OomCause::SharedLimit),
-            Some(_) | None => Some(OomCause::Node),
+        for container in containers {
+            oom_cause::renew_marks(&container.bundle, &container.group);
         }
     }
 

@@ -25,6 +25,7 @@ mod live;
 pub mod logs;
 mod mounts;
 mod namespaces;
+mod oom_cause;
 mod options;
 mod paths;
 mod prepare;

@@ -58,6 +58,14 @@ impl Handle {
         Ok(self.group.stats()?)
     }
 
+    /// Returns only the container's CPU statistics and CPU pressure.
+    ///
+    /// # Errors
+    /// Fails if the cgroup cannot be read.
+    pub fn cpu_stats(&self) -> Result<(gantry_cgroup::CpuStats, Option<gantry_cgroup::Pressure>), HandleError> {
+        Ok(self.group.cpu_stats()?)
+    }
+
     /// Returns the container's CPU and memory usage, which is cheaper than [`Self::stats`].
     ///
     /// # Errors

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use gantry_tests::{Cluster, ClusterSpec, until};
+use gantry_tests::{Cluster, ClusterSpec, DEADLINE, until, within};
 use serde_json::Value;
 
 /// Limits the memory of a host's containers, one of which must have run.
@@ -117,4 +117,28 @@ fn an_oom_kill_below_the_limit_is_attributed_to_the_node() {
     exec(&cluster, &replica, "touch /tmp/go");
     until_prints(&cluster, &["explain", "web"], "because the node ran out");
     until_prints(&cluster, &["explain", "web"], "reserve the memory that it needs");
+}
+
+#[test]
+fn a_limit_that_was_reached_earlier_is_not_blamed_when_the_node_runs_out() {
+    let cluster = Cluster::start(ClusterSpec {
+        servers: 1,
+        agents: 1,
+        lease_s: 20,
+    });
+    cluster.import_busybox(&["busybox:v1"]);
+    apply(&cluster, "exec sleep 1000", "mem_limit: 128m");
+    let replica = cluster.until_ready("web", 1).remove(0);
+    let allocate = "dd if=/dev/zero of=/dev/null bs=200M count=1; true";
+    exec(&cluster, &replica, allocate);
+    until_prints(&cluster, &["explain", "web"], "at the container's limit");
+    limit_memory(&cluster, &cluster.host_of(&replica), 64);
+    within(DEADLINE * 2, "a later kill is attributed to the node", || {
+        exec(&cluster, &replica, allocate);
+        let text = cluster.gantry(&["explain", "web"]).out;
+        text.contains("because the node ran out").then_some(()).ok_or(text)
+    });
+    let after = cluster.until_ready("web", 1).remove(0);
+    assert_eq!(after["id"], replica["id"]);
+    assert_eq!(after["observed"]["started_at"], replica["observed"]["started_at"]);
 }

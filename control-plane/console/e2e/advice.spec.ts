@@ -23,6 +23,12 @@ test("a measured service gets a recommendation and an override file", async ({ p
   await expectAccessible(page);
   await page.screenshot({ path: testInfo.outputPath("advice.png") });
 
+  await page.setViewportSize({ width: 390, height: 860 });
+  const isCut = (cells: Element[]) => cells.some((cell) => cell.scrollWidth > cell.clientWidth);
+  await expect
+    .poll(() => page.getByRole("table", { name: "Services" }).locator("th, td").evaluateAll(isCut))
+    .toBe(false);
+
   await open(page, "/advice?namespace=sizing");
   await expect(page.getByRole("region", { name: "Compose override file" })).toContainText('memory: "64m"');
   await expect(page.getByText("Needed with this advice")).toHaveCount(0);

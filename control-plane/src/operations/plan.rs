@@ -246,6 +246,25 @@ fn is_new(replica: &Replica) -> bool {
     replica.observed == initial
 }
 
+/// Describes the moves that would make room for the replicas that a decision adds to a namespace, one in each line.
+#[must_use]
+pub fn describe_moves(env: &dyn Env, state: &State, decision: &Decision, namespace: &Name) -> Vec<String> {
+    let mut dry_run = DryRun::new(state, env.now());
+    dry_run.apply(env, decision, namespace);
+    let mut lines = Vec::new();
+    for planned in dry_run.reply().moves {
+        let replica = match planned.replica.as_str() {
+            "" => "a replica of another namespace",
+            name => name,
+        };
+        lines.push(format!(
+            "to make room, {replica} would move from {} to {}",
+            planned.source, planned.target
+        ));
+    }
+    lines
+}
+
 /// Runs the dry run for a plan request: an apply, headroom, and node removal.
 pub fn plan(context: &Context, state: &State, request: PlanRequest) -> Result<PlanReply, ApiError> {
     let env = context.env.as_ref();

@@ -8,7 +8,7 @@ use gantry_kube_objects::{Json, Status};
 use gantry_kube_translate::{Object, ObjectKey, Write, status_of, verbs};
 use gantry_leader::admission::Decision;
 use gantry_model::{ApiError, ErrorCode};
-use gantry_state::State;
+use gantry_state::{Op, State};
 use serde_json::Value;
 
 use super::history;
@@ -17,6 +17,7 @@ use super::response::{cluster_error, retryable};
 use super::submission::mutate_pod;
 use crate::context::Cost;
 use crate::operations::dynamic_admission::Extent;
+use crate::operations::plan::describe_moves;
 
 /// How often a write is prepared again because another one changed its object first.
 pub const ATTEMPTS_MAX: usize = 64;
@@ -126,6 +127,7 @@ impl Commit<'_> {
             .await;
         if let (Ok(committed), Decided::Accepted(_, _, warnings)) = (&committed, &mut decided) {
             warnings.extend(committed.decision.warnings());
+            warnings.extend(self.planned_moves(&committed.decision).await?);
         }
         match (committed, &mut decided) {
             (Ok(committed), Decided::Accepted(Some(object), decided_at, _)) if object.version > *decided_at => {
@@ -136,6 +138,20 @@ impl Commit<'_> {
             _ => {}
         }
         Ok(decided)
+    }
+
+    /// Describes the moves that would make room, for a dry run with `planMoves=true`. Other dry runs do not pay for scheduling.
+    async fn planned_moves(&self, decision: &Decision) -> Result<Vec<String>, Status> {
+        let request = self.request;
+        let is_wanted = self.is_dry_run && request.query.text("planMoves") == "true";
+        let written = decision.transaction.ops.iter().find_map(Op::service);
+        let Some(service) = written.filter(|_| is_wanted) else {
+            return Ok(Vec::new());
+        };
+        let state = request.linearizable().await?;
+        let env = request.context.env.as_ref();
+        let describe = || Ok(describe_moves(env, &state, decision, &service.namespace));
+        request.compute(Cost::High, describe).await
     }
 
     fn is_current(&self, state: &State) -> bool {

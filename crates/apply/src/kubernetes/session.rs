@@ -15,6 +15,9 @@ use crate::Cluster;
 /// The manifest is the desired state, as for a Compose project, so it takes its fields over from other managers.
 const APPLY_QUERY: &str = "fieldManager=gantry&fieldValidation=Strict&force=true";
 
+/// The query of a plan. Gantry's own parameter adds a warning for each replica that would move to make room for the object.
+const PLAN_QUERY: &str = "&dryRun=All&planMoves=true";
+
 /// Sends requests, and adds their refusals and warnings to a report.
 pub struct Session<'s> {
     cluster: &'s dyn Cluster,
@@ -70,7 +73,7 @@ impl<'s> Session<'s> {
     /// Fails if no server responds.
     pub async fn plan<'a>(&mut self, objects: &'a [Object]) -> Result<Vec<Change<'a>>, ApiError> {
         let all: Vec<&Object> = objects.iter().collect();
-        Ok(self.preview(&all).await?.changes)
+        Ok(self.preview(&all, PLAN_QUERY).await?.changes)
     }
 
     /// Writes the objects in order, once all dry runs have succeeded, and adds each change to `written`. Stops at the first error in
@@ -81,7 +84,7 @@ impl<'s> Session<'s> {
     pub async fn apply<'a>(&mut self, objects: &'a [Object], written: &mut Vec<Change<'a>>) -> Result<(), ApiError> {
         let mut pending: Vec<&Object> = objects.iter().collect();
         while !pending.is_empty() {
-            let (next, rest) = self.preview(&pending).await?.split(&pending);
+            let (next, rest) = self.preview(&pending, "&dryRun=All").await?.split(&pending);
             for object in next {
                 if self.report.errors() > 0 {
                     return Ok(());
@@ -117,10 +120,10 @@ impl<'s> Session<'s> {
         Ok(())
     }
 
-    async fn preview<'a>(&mut self, objects: &[&'a Object]) -> Result<Preview<'a>, ApiError> {
+    async fn preview<'a>(&mut self, objects: &[&'a Object], query: &str) -> Result<Preview<'a>, ApiError> {
         let mut preview = Preview::default();
         for &object in objects {
-            let response = match self.send(object, "&dryRun=All").await? {
+            let response = match self.send(object, query).await? {
                 Ok(change) => {
                     preview.changes.push(change);
                     continue;

@@ -3,21 +3,44 @@
 //! A relocating replica is *misplaced* and handled as on a draining node: it serves until its successor does. Unlike a
 //! drain, a relocation is optional, so it is cancelled if the successor fails or may not overlap it.
 //!
-//! **Invariant:** a replica is relocated at most once; a cancelled relocation is not retried.
+//! **Invariant:** a cancelled relocation stays on its replica for a backoff, during which only relief or an eviction may move it.
 //! Out of scope: choosing which replicas to move, and rate limiting (`leader`).
 
 use gantry_model::DurationMs;
 use gantry_model::explain::{Explanation, WaitReason};
-use gantry_model::object::Replica;
-use gantry_model::phase::Phase;
+use gantry_model::object::{RelocationCause, Replica};
+use gantry_model::phase::{Desired, Phase};
 use gantry_state::{Op, State};
 
 use crate::builder::{Disposition, PlanBuilder};
 use crate::placement_status::{PlacementStatus, node_placement_status};
-use crate::plan::Goal;
+use crate::plan::{Goal, HISTORY_PER_SLOT};
 
 /// How long the successor on a chosen target may take to serve, as Kubernetes' default progress deadline. Other moves wait for it.
 const SUCCESSOR_TIMEOUT: DurationMs = DurationMs::secs(600);
+
+/// The least time between the starts of a cancelled relocation and of the next. It doubles with each successor in the slot's history.
+const BACKOFF_FIRST: DurationMs = DurationMs::secs(15 * 60);
+
+/// Removes a cancelled relocation once its backoff has passed. That change also makes the leader look for moves again.
+pub(crate) fn clear_cancelled(builder: &mut PlanBuilder<'_>, replicas: &[&Replica]) {
+    for old in replicas.iter().filter(|replica| replica.is_active()) {
+        let Some(relocation) = old.extra.relocation.as_ref().filter(|relocation| relocation.cancelled) else {
+            continue;
+        };
+        let failures = replicas
+            .iter()
+            .filter(|later| later.created_at > old.created_at)
+            .count();
+        let backoff = DurationMs(BACKOFF_FIRST.0 << failures.min(HISTORY_PER_SLOT));
+        let deadline = relocation.since.after(backoff);
+        if builder.view.now < deadline {
+            builder.requeue_at(deadline);
+        } else {
+            builder.push(Op::ClearRelocation { replica: old.id });
+        }
+    }
+}
 
 /// Whether a relocation to a chosen target has timed out. If it still may, requeues the service for that time.
 fn check_timeout(builder: &mut PlanBuilder<'_>, old: &Replica) -> bool {
@@ -42,7 +65,10 @@ pub(crate) fn cancel_failed(builder: &mut PlanBuilder<'_>, replicas: &[&Replica]
     let Some(old) = replicas.iter().copied().find(|replica| moves(&replica)) else {
         return false;
     };
-    let successors = replicas.iter().filter(|replica| replica.created_at > old.created_at);
+    // Those of an earlier relocation or rollout are meant to stop, or have another revision.
+    let successors = replicas.iter().filter(|replica| {
+        replica.created_at > old.created_at && replica.desired == Desired::Run && !goal.replaces(replica)
+    });
     let successors: Vec<&Replica> = successors.copied().collect();
     // The service may have become exclusive, or the replica may have modified a file, since the request.
     let must_stop_first = builder.is_exclusive() || builder.is_single_writer(old.slot, goal.revision);
@@ -53,7 +79,8 @@ pub(crate) fn cancel_failed(builder: &mut PlanBuilder<'_>, replicas: &[&Replica]
     if !has_failed || node_placement_status(builder, old) != PlacementStatus::Valid {
         return false;
     }
-    for successor in successors.into_iter().filter(|successor| successor.is_active()) {
+    // One that has exited is stopped too, or it would count as the end of its slot.
+    for successor in successors {
         builder.retire(successor, "relocation cancelled", Disposition::Stop);
     }
     builder.push(Op::Relocate {
@@ -69,8 +96,21 @@ fn has_successor_failed(successor: &Replica) -> bool {
     let is_refused = |why: &Explanation| why.reason != Some(WaitReason::Scheduler);
     let is_unschedulable = successor.node.is_none() && successor.explanation.as_deref().is_some_and(is_refused);
     let has_failed = matches!(observed.phase, Phase::Failed | Phase::Rejected | Phase::Completed);
-    let never_served = observed.ready_since.is_none() && (has_failed || observed.total_restarts() > 0);
+    // A power cut is no fault of the successor.
+    let has_crashed = observed.total_restarts() > 0 && !observed.last_exit.is_some_and(|exit| exit.vanished);
+    let never_served = observed.ready_since.is_none() && (has_failed || has_crashed);
     is_unschedulable || never_served
+}
+
+/// Whether a replica that is not ready, as after a reboot, stays until its successor serves or times out. It may recover first.
+pub(crate) fn awaits_successor(builder: &PlanBuilder<'_>, old: &Replica) -> bool {
+    let is_planned = old.relocation().is_some_and(|relocation| {
+        matches!(
+            relocation.request.cause,
+            RelocationCause::Room | RelocationCause::Consolidation
+        )
+    });
+    is_planned && node_placement_status(builder, old) == PlacementStatus::Valid
 }
 
 /// Describes why a replica is relocating, or the relocation that created it.

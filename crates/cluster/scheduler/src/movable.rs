@@ -40,14 +40,14 @@ pub enum Immovable {
     /// Clients reach it at the address of its node, where its successor would not listen.
     #[error("uses a port or the network of its node")]
     NodeAddress,
-    /// The cluster, the service or an annotation forbids moves.
+    /// The service or an annotation forbids moves.
     #[error("has rebalancing turned off")]
     Disabled,
     /// A successor would lack its sizes, images or ephemeral containers.
     #[error("was changed in place")]
     Changed,
-    /// A replica is relocated at most once.
-    #[error("has failed to move before")]
+    /// Its last move was cancelled, and the backoff has not passed. It applies only if nothing else keeps the replica in place.
+    #[error("has recently failed to move")]
     MoveFailed,
     /// Only a plan finds this: the affinity of another replica on its node requires it.
     #[error("is required by the affinity of another replica")]
@@ -60,7 +60,7 @@ pub enum Immovable {
     Unstable,
 }
 
-/// Returns the policy that applies to the service's moves.
+/// Returns the policy for rebalancing the service. The cluster's default has no effect on other moves.
 #[must_use]
 pub fn rebalance_policy(state: &State, service: &Service) -> Rebalance {
     let default = state
@@ -105,7 +105,7 @@ pub fn check_service_movable(state: &State, service: &Service) -> Result<(), Imm
         return Err(Immovable::BarePod);
     }
     check_spec(state, &service.spec)?;
-    if rebalance_policy(state, service) == Rebalance::Off {
+    if service.spec.placement.rebalance == Some(Rebalance::Off) {
         Err(Immovable::Disabled)
     } else if service.deleting || !service.quarantine.is_empty() {
         Err(Immovable::Unstable)

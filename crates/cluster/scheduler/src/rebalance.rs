@@ -8,10 +8,12 @@
 //! chase each other.
 
 use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::object::Replica;
 use gantry_model::spec::{Rebalance, Strategy};
-use gantry_model::{NodeId, Timestamp};
+use gantry_model::{NodeId, ReplicaId, ServiceId, Timestamp};
+use gantry_state::State;
 
 use crate::context::SchedulingContext;
 use crate::context::score::{Candidate, FULL, affinity_part, is_avoided, utilization};
@@ -114,6 +116,32 @@ impl SchedulerCache {
         });
         let best = best_of(&others, &self.groups(&ctx))?;
         Some(self.nodes.get(best.key.node)?.id)
+    }
+
+    /// Returns the replicas that may not leave a node, because the affinity of another one there requires their service, and they are
+    /// its last.
+    #[must_use]
+    pub fn required_replicas(&self, state: &State, node: NodeId) -> BTreeSet<ReplicaId> {
+        let mut staying: BTreeMap<ServiceId, Vec<&Replica>> = BTreeMap::new();
+        for replica in state.replicas_on(node) {
+            if replica.is_active() && replica.relocation().is_none() {
+                staying.entry(replica.service).or_default().push(replica);
+            }
+        }
+        let mut required = BTreeSet::new();
+        for request in staying
+            .values()
+            .filter_map(|replicas| self.reschedule_request(replicas[0]))
+        {
+            for service in self.exempt_services(&request) {
+                if service != request.service
+                    && let Some([last]) = staying.get(&service).map(Vec::as_slice)
+                {
+                    required.insert(last.id);
+                }
+            }
+        }
+        required
     }
 
     /// Whether moving the replica would even out the load. Always false for weighted binpack scoring.

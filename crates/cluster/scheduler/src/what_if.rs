@@ -1,16 +1,17 @@
 //! What-if queries: how many more replicas fit, and the impact of removing nodes.
 //!
-//! All queries leave the cache as it was.
+//! All queries, unlike the assumptions, leave the cache as it was.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::explain::Explanation;
-use gantry_model::object::{Replica, Slot};
+use gantry_model::object::{Node, Replica, Slot};
 use gantry_model::phase::Desired;
 use gantry_model::{NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_state::State;
 
 use crate::SchedulerCache;
+use crate::node_usage::Occupancy;
 use crate::request::Request;
 
 /// How many more replicas of a service fit.
@@ -158,6 +159,26 @@ impl SchedulerCache {
             }
         }
         impacts.into_values().collect()
+    }
+
+    /// Adds a hypothetical node to a copy of the cache, or takes it out again.
+    pub fn assume_node(&mut self, id: NodeId, node: Option<Node>) {
+        self.nodes.set_record(id, node);
+    }
+
+    /// Frees the resources of the terminating replicas in a copy of the cache.
+    pub fn assume_terminated(&mut self) {
+        let terminating = self.allocations.iter().filter(|(_, held)| held.holds && !held.wanted);
+        for replica in Vec::from_iter(terminating.map(|(replica, _)| replica)) {
+            self.remove_replica(replica);
+        }
+    }
+
+    /// Whether the node has more than global replicas.
+    #[must_use]
+    pub fn is_in_use(&self, node: NodeId) -> bool {
+        let number = self.nodes.number(node);
+        number.is_some_and(|number| self.nodes.hot()[number as usize].occupancy != Occupancy::Empty)
     }
 
     /// Builds the request that would reschedule a placed replica.

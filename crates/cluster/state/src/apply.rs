@@ -294,6 +294,7 @@ impl State {
             Op::Relocate { replica, request } => {
                 self.edit_replica(*replica, at, changes, |edited| relocate(edited, request.as_deref(), at));
             }
+            Op::ClearRelocation { replica } => self.edit_replica(*replica, at, changes, clear_relocation),
             Op::Prepare { replica, preparation } => self.edit_replica(*replica, at, changes, |edited| {
                 std::mem::replace(&mut edited.extra.preparation, preparation.clone()) != *preparation
             }),
@@ -576,9 +577,10 @@ fn place(
 
 /// Starts or cancels a relocation. Returns whether the replica changed.
 fn relocate(replica: &mut Replica, request: Option<&RelocationRequest>, at: Timestamp) -> bool {
+    let may_start = replica.desired == Desired::Run && replica.relocation().is_none();
     match (&mut replica.extra.relocation, request) {
-        (absent @ None, Some(request)) if replica.desired == Desired::Run => {
-            *absent = Some(Box::new(Relocation {
+        (stored, Some(request)) if may_start => {
+            *stored = Some(Box::new(Relocation {
                 since: at,
                 request: request.clone(),
                 cancelled: false,
@@ -588,6 +590,12 @@ fn relocate(replica: &mut Replica, request: Option<&RelocationRequest>, at: Time
         (Some(relocation), None) => !std::mem::replace(&mut relocation.cancelled, true),
         (None | Some(_), _) => false,
     }
+}
+
+/// Removes a cancelled relocation. Returns whether there was one.
+fn clear_relocation(replica: &mut Replica) -> bool {
+    let cleared = replica.extra.relocation.take_if(|relocation| relocation.cancelled);
+    cleared.is_some()
 }
 
 /// Returns the reason for a restart: the message reported during the backoff, or else the exit status. An agent that

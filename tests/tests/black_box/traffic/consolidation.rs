@@ -51,7 +51,8 @@ fn consolidation_empties_nodes_across_a_failover_and_drops_no_requests() {
     site.gantry(&["cluster", "update", "--headroom", "0"]);
     until("the preview empties two nodes", || {
         let preview = cluster.gantry(&["cluster", "consolidate", "--dry-run"]).ok();
-        let is_expected = preview.contains("2 moves would empty 2 nodes") && preview.contains("fits on no other node");
+        let is_expected = preview.contains("2 moves would empty 2 nodes")
+            && preview.contains("others/anchor.1 fits on no other node");
         is_expected
             .then_some(())
             .ok_or_else(|| preview + &cluster.gantry(&["events"]).out)

@@ -86,7 +86,7 @@ impl Rebalancer {
     }
 
     /// Processes a change. A newly schedulable node, changed node labels or changed cluster placement settings trigger
-    /// a check of all services; a service's changed placement triggers a check of that service.
+    /// a check of all services; a service's changed placement, or the end of a replica's backoff, triggers a check of that service.
     pub(crate) fn on_change(&mut self, change: &Change) {
         self.room.on_change(change);
         Consolidator::on_change(&mut self.consolidator, change);
@@ -110,6 +110,13 @@ impl Rebalancer {
             && before.spec.placement != after.spec.placement
         {
             self.unchecked.insert(after.id);
+        }
+        if let (Some(Object::Replica(before)), Some(Object::Replica(after))) =
+            (change.before.as_deref(), change.after.as_deref())
+            && before.extra.relocation.is_some()
+            && after.extra.relocation.is_none()
+        {
+            self.unchecked.insert(after.service);
         }
     }
 
@@ -222,7 +229,7 @@ impl Rebalancer {
         (clocks, admits): (Clocks, Admits<'_>),
     ) -> Finding {
         let mode = rebalance_policy(state, service);
-        if check_service_movable(state, service).is_err() {
+        if mode == Rebalance::Off || check_service_movable(state, service).is_err() {
             return Finding::Settled;
         }
         let pace = rate_limit(mode);
@@ -233,6 +240,8 @@ impl Rebalancer {
         for replica in move_candidates(state, service.id) {
             if let Some(target) = cache.rebalance_target(replica, mode, clocks.now)
                 && admits(service.id, target.node)
+                && let Some(home) = replica.node
+                && !cache.required_replicas(state, home).contains(&replica.id)
             {
                 return Finding::Move(Box::new((replica.clone(), target)));
             }

@@ -2,7 +2,7 @@
 
 use gantry_model::object::{RelocationCause, RelocationRequest, Replica};
 use gantry_model::phase::{Desired, Phase};
-use gantry_model::{ByteSize, NodeId, ServiceId};
+use gantry_model::{ByteSize, DurationMs, NodeId, ServiceId};
 use gantry_reconcile::{Target, explain};
 use gantry_state::Op;
 
@@ -56,7 +56,7 @@ fn a_replica_serves_until_its_successor_on_another_node_does() {
 }
 
 #[test]
-fn unschedulable_relocation_is_cancelled_permanently() {
+fn unschedulable_relocation_is_cancelled_for_a_backoff() {
     let (mut world, nodes) = World::with_nodes(2);
     let (id, old, home) = moving(&mut world, ByteSize::mib(3000));
     // The target node loses its capacity after the relocation was requested.
@@ -74,32 +74,38 @@ fn unschedulable_relocation_is_cancelled_permanently() {
         "{}",
         why(&world, &old)
     );
-    let stays = alive[0].clone();
-    relocate(&mut world, &stays);
-    assert!(world.plan(id).is_empty(), "it is not relocated again");
+    assert!(world.plan(id).is_empty());
+    world.advance(DurationMs::secs(15 * 60));
+    world.reconcile_all();
+    assert_eq!(world.state.replica(old.id).expect("it runs").extra.relocation, None);
 }
 
 #[test]
-fn failed_successor_does_not_stop_its_predecessor() {
-    let (mut world, _) = World::with_nodes(2);
-    let (id, old, _) = moving(&mut world, ByteSize::ZERO);
-    world.reconcile_all();
-    let successor = world
-        .state
-        .replicas_of(id)
-        .find(|replica| replica.id != old.id)
-        .expect("a successor");
-    let mut observed = successor.observed.clone();
-    let successor = successor.id;
-    observed.phase = Phase::Rejected;
-    observed.sequence += 1;
-    world.write(vec![Op::Observe {
-        replica: successor,
-        observed,
-    }]);
-    world.rounds(6);
-    let wanted = world.state.replicas_of(id).filter(|replica| replica.is_active());
-    assert_eq!(wanted.map(|replica| replica.id).collect::<Vec<_>>(), [old.id]);
+fn failed_successor_stops_neither_its_predecessor_nor_a_later_move() {
+    for phase in [Phase::Rejected, Phase::Failed] {
+        let (mut world, _) = World::with_nodes(3);
+        let (id, old, home) = moving(&mut world, ByteSize::ZERO);
+        world.reconcile_all();
+        let successor = world
+            .state
+            .replicas_of(id)
+            .find(|replica| replica.id != old.id)
+            .expect("a successor");
+        let mut observed = successor.observed.clone();
+        let successor = successor.id;
+        observed.phase = phase;
+        observed.sequence += 1;
+        world.write(vec![Op::Observe {
+            replica: successor,
+            observed,
+        }]);
+        world.rounds(6);
+        let wanted = world.state.replicas_of(id).filter(|replica| replica.is_active());
+        assert_eq!(wanted.map(|replica| replica.id).collect::<Vec<_>>(), [old.id]);
+        relocate(&mut world, &old);
+        world.rounds(12);
+        assert_ne!(world.endpoints(id)[0].node, Some(home), "{phase:?}");
+    }
 }
 
 #[test]

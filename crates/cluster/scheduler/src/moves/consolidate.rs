@@ -1,9 +1,10 @@
 //! Finds the moves that empty as many nodes as possible. A node that runs only global replicas counts as empty.
 //!
-//! Nodes are examined from the smallest and least used. The replicas of each go to the other nodes in use by best fit decreasing,
-//! all of them or none.
+//! Nodes are examined from the smallest and least used, those of machine pools first. The replicas of each go to the other nodes in use by
+//! best fit decreasing, all of them or none.
 //!
-//! **Invariant:** consolidation terminates: every move is part of emptying a node, and none goes to an empty one.
+//! **Invariant:** consolidation terminates: every move is part of emptying a node, and none goes to an empty one, except from
+//! inside a machine pool to outside.
 //! **Invariant:** a plan moves a replica at most once. If its target is emptied too, it goes directly to the final node.
 
 use std::cmp::Reverse;
@@ -72,6 +73,8 @@ pub enum StayReason {
     NoTarget(ReplicaId),
     /// This replica fits only where its spread or its preferences would suffer.
     Spread(ReplicaId),
+    /// Its own replicas could leave, but not together with those that the plan moves to it.
+    Target,
     /// The other nodes would lack the headroom.
     Headroom,
     /// The plan has reached its work limit before this node.
@@ -84,6 +87,7 @@ impl StayReason {
     pub fn describe(self, state: &State) -> String {
         let (replica, text) = match self {
             Self::Unavailable => return "it is down, paused, draining or under pressure".to_string(),
+            Self::Target => return "it takes the replicas of nodes that are emptied".to_string(),
             Self::Headroom => return "the other nodes would lack the headroom for node failures".to_string(),
             Self::NotExamined => return "not examined: the plan has reached its work limit".to_string(),
             Self::Immovable(replica, _)
@@ -129,13 +133,24 @@ impl SchedulerCache {
         let mut left = trial.nodes_in_use();
         left.retain(|node| !options.examined.contains(&trial.id_of(*node)));
         while trial.work < options.work_max
-            && let Some(node) = left.iter().copied().min_by_key(|node| trial.weight(*node))
+            && let Some(node) = left
+                .iter()
+                .copied()
+                .min_by_key(|node| (!trial.is_in_pool(*node), trial.weight(*node)))
         {
             trial.work += left.len();
             left.retain(|other| *other != node);
             let checkpoint = trial.checkpoint();
             match trial.evacuate(node, options.headroom as usize) {
                 Ok(found) => {
+                    for planned in &found {
+                        // A target that was empty is in use from now on.
+                        let is_examined =
+                            plan.staying.contains_key(&planned.to) || options.examined.contains(&planned.to);
+                        let target = trial.cache.nodes.number(planned.to);
+                        let new = target.filter(|target| !is_examined && !left.contains(target));
+                        left.extend(new);
+                    }
                     moves.extend(found.into_iter().map(|planned| (planned.request.replica, planned)));
                     plan.emptied.push(trial.id_of(node));
                 }
@@ -246,27 +261,47 @@ impl Trial<'_> {
         if !self.is_available(node) {
             return Err(StayReason::Unavailable);
         }
-        let occupants = self.largest_first(node);
+        let mut occupants = self.largest_first(node);
         let obstacles = occupants
             .iter()
             .filter_map(|occupant| Some((occupant.resident.immovable?, occupant.resident.replica)));
         if let Some((reason, replica)) = obstacles.min() {
             return Err(StayReason::Immovable(replica, reason));
         }
-        let mut moves = Vec::new();
-        for occupant in &occupants {
-            let Some(planned) = self.try_move(occupant, Purpose::Consolidation, |_| true) else {
-                return Err(match self.try_move(occupant, Purpose::Failure, |_| true) {
-                    Some(_) => StayReason::Spread(occupant.resident.replica),
-                    None => StayReason::NoTarget(occupant.resident.replica),
-                });
-            };
-            moves.push(planned);
-        }
+        let checkpoint = self.checkpoint();
+        let moves = match self.move_all(&occupants) {
+            Ok(moves) => moves,
+            Err(occupant) if occupant.held.node == node => return Err(self.stay_reason(&occupant)),
+            Err(_) => {
+                // Only the plan has put that replica here, so naming it would mislead.
+                self.revert(checkpoint);
+                occupants.retain(|occupant| occupant.held.node == node);
+                let staying = self.move_all(&occupants).err();
+                return Err(staying.map_or(StayReason::Target, |occupant| self.stay_reason(&occupant)));
+            }
+        };
         if headroom > 0 && !self.has_headroom(headroom) {
             return Err(StayReason::Headroom);
         }
         Ok(moves)
+    }
+
+    /// Moves the replicas in turn, or returns the first that has no target.
+    fn move_all(&mut self, occupants: &[Rc<Occupant>]) -> Result<Vec<Move>, Rc<Occupant>> {
+        let mut moves = Vec::new();
+        for occupant in occupants {
+            let planned = self.try_move(occupant, Purpose::Consolidation, |_| true);
+            moves.push(planned.ok_or_else(|| Rc::clone(occupant))?);
+        }
+        Ok(moves)
+    }
+
+    /// Returns why a replica has no target. The caller reverts the move that this may try.
+    fn stay_reason(&mut self, occupant: &Rc<Occupant>) -> StayReason {
+        match self.try_move(occupant, Purpose::Failure, |_| true) {
+            Some(_) => StayReason::Spread(occupant.resident.replica),
+            None => StayReason::NoTarget(occupant.resident.replica),
+        }
     }
 
     /// Whether the nodes in use can take the replicas of `failures` of them. The largest and fullest nodes are tried first.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use gantry_model::explain::Filter;
+use gantry_model::object::LABEL_MACHINE_POOL;
 use gantry_model::{NodeId, ReplicaId, Timestamp};
 
 use super::residents::{Resident, Residents};
@@ -66,6 +67,7 @@ pub(super) enum Purpose {
     /// Any node. As in placement, running a replica outweighs the preferences of others.
     Room,
     /// A node in use that suits the replica's preferences and spread as well as its own, so that rebalancing does not undo the move.
+    /// A replica of a pool's machine may also go to an empty node outside the pools, which runs anyway.
     Consolidation,
     /// Any node in use.
     Failure,
@@ -164,6 +166,12 @@ impl<'a> Trial<'a> {
     /// Whether the node runs more than global replicas.
     pub(super) fn is_in_use(&self, node: NodeIx) -> bool {
         self.cache.nodes.hot()[node as usize].occupancy != Occupancy::Empty
+    }
+
+    /// Whether the node's machine is deleted once it is empty, which saves more than emptying another.
+    pub(super) fn is_in_pool(&self, node: NodeIx) -> bool {
+        let record = self.cache.nodes.get(node).and_then(|used| used.node.as_ref());
+        record.is_some_and(|node| node.labels.contains_key(LABEL_MACHINE_POOL))
     }
 
     /// Returns the replicas of a node from which none has moved, without the global ones.
@@ -292,13 +300,14 @@ impl<'a> Trial<'a> {
                 candidate.key.level,
             )
         };
+        let frees_machine = purpose == Purpose::Consolidation && self.is_in_pool(held.node);
         let mut candidates = self.cache.candidates(&ctx);
         candidates.retain(|candidate| {
             let node = candidate.key.node;
             node != held.node
                 && !is_avoided(candidate.tier)
                 && !candidate.key.shortage.is_measured()
-                && (purpose == Purpose::Room || self.is_in_use(node))
+                && (purpose == Purpose::Room || self.is_in_use(node) || (frees_machine && !self.is_in_pool(node)))
         });
         if purpose == Purpose::Consolidation
             && let Some(home) = self.cache.candidate_at(&ctx, held.node)

@@ -186,6 +186,15 @@ fn consolidation_keeps_a_service_spread() {
 }
 
 #[test]
+fn the_reason_for_a_node_names_only_a_replica_that_runs_there() {
+    // The larger replica goes to node 2, and is then the first to find no other node.
+    let state = cluster(&[&[1000], &[600, 600]]);
+    let plan = preview_consolidation(&state, 0, NOW);
+    assert_eq!(plan.emptied, [NodeId(1)]);
+    assert_eq!(plan.staying[&NodeId(2)], StayReason::NoTarget(ReplicaId(2)));
+}
+
+#[test]
 fn consolidation_keeps_the_large_node() {
     let mut state = cluster(&[&[100], &[3000], &[3000]]);
     let mut large = node(1);
@@ -237,6 +246,11 @@ proptest! {
         for planned in plan.moves.iter().rev() {
             prop_assert!(plan.emptied.contains(&planned.from) && plan.staying.contains_key(&planned.to));
             prop_assert!(cache.assume_move(planned, NOW));
+        }
+        for (node, reason) in &plan.staying {
+            if let StayReason::NoTarget(replica) | StayReason::Spread(replica) | StayReason::Immovable(replica, _) = reason {
+                prop_assert_eq!(state.replica(*replica).and_then(|replica| replica.node), Some(*node));
+            }
         }
         for node in plan.emptied {
             prop_assert_eq!(cache.free_on(node).map(|free| free.1), Some(ByteSize::mib(4096)));

@@ -14,7 +14,7 @@ pub struct Relocation {
     pub since: Timestamp,
     /// What was decided.
     pub request: RelocationRequest,
-    /// The replacement failed, so the replica stays and is not relocated again.
+    /// The replacement failed, so the replica stays until a backoff has passed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cancelled: bool,
 }

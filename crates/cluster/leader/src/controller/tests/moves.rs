@@ -178,7 +178,7 @@ fn room_is_held_for_the_waiting_replica_across_a_failover() {
 }
 
 #[test]
-fn a_move_whose_successor_never_serves_is_abandoned() {
+fn a_move_whose_successor_never_serves_is_abandoned_and_retried_later() {
     let mut fixture = Fixture::new(2, 4000);
     fixture.is_healthy = false;
     fixture.deploy(LARGE, 7000);
@@ -193,6 +193,13 @@ fn a_move_whose_successor_never_serves_is_abandoned() {
             .count(),
         2
     );
+    fixture.is_healthy = true;
+    fixture.fail_over();
+    fixture.run(300);
+    assert_eq!(fixture.moves, 2, "the backoff outlasts the leader");
+    fixture.run(200);
+    assert!(fixture.serves(1) && fixture.serves(2) && fixture.serves(LARGE));
+    assert_eq!(fixture.moves, 3);
 }
 
 #[test]
@@ -238,4 +245,22 @@ fn the_policy_keeps_to_the_rate_limit_and_settles() {
     assert_eq!((fixture.moves, fixture.nodes_in_use()), (9, 1));
     assert!(fixture.is_idle());
     assert_eq!(fixture.state.modified(&Key::Cluster), configured_at);
+}
+
+#[test]
+fn a_cluster_without_rebalancing_still_makes_room_and_consolidates() {
+    let mut fixture = Fixture::new(2, 4000);
+    fixture.configure(|config| config.rebalance = Rebalance::Off);
+    fixture.deploy(LARGE, 7000);
+    fixture.run(30);
+    assert!(fixture.serves(LARGE));
+
+    let mut fixture = Fixture::new(3, 1000);
+    fixture.configure(|config| {
+        config.rebalance = Rebalance::Off;
+        config.consolidation.run = Some(ConsolidationRun::default());
+    });
+    fixture.run(30);
+    assert_eq!(fixture.nodes_in_use(), 1);
+    assert!(fixture.is_idle());
 }

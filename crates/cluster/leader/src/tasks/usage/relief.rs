@@ -4,15 +4,15 @@
 //! the smallest that ends the shortage. Its memory counts as available from then on, so no other replica follows.
 //!
 //! **Invariant:** the target is not short of that resource, nor of memory, after the move, so the replica does not move back.
-//! **Invariant:** a replica within its reservation stays.
+//! **Invariant:** a replica within its reservation stays, as does one that the affinity of another on its node requires.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::object::{Node, RelocationCause, RelocationRequest, Replica, Rollout};
 use gantry_model::spec::{ServiceSpec, Usage};
 use gantry_model::usage_report::{Compute, REPORT_INTERVAL_MAX, UsageReport};
-use gantry_model::{DurationMs, NodeId, ServiceId};
-use gantry_scheduler::{SchedulerCache, check_movable};
+use gantry_model::{DurationMs, NodeId, ServiceId, Timestamp};
+use gantry_scheduler::{Immovable, SchedulerCache, check_movable};
 use gantry_state::{Op, Precondition, State};
 
 use crate::Clocks;
@@ -27,6 +27,9 @@ const SERVICES_PER_SHORTAGE: usize = 8;
 const REPORT_AGE_MAX: DurationMs = DurationMs(REPORT_INTERVAL_MAX.0 * 5 / 2);
 /// How long a successor may take to reach its usage. Until then, the reports of its node overstate the room.
 const RAMP_UP_PERIOD: DurationMs = DurationMs::secs(120);
+
+/// The least time between the starts of a move that failed to relieve a node and of the same replica's next one.
+const RETRY_DELAY: DurationMs = DurationMs::secs(120);
 
 /// Returns how long a shortage must last. A lack of CPU kills nothing, and bursts are common.
 const fn delay(resource: Compute) -> DurationMs {
@@ -184,9 +187,11 @@ impl Relief {
         let now = clocks.monotonic;
         let report = &self.nodes.get(&node).filter(|reading| reading.is_fresh(now))?.report;
         let slack_max = self.nodes.values().map(|reading| reading.slack(resource, now)).max()?;
+        let required = cache.required_replicas(state, node);
         let mut tried = BTreeSet::new();
-        let (replica, need, target) = candidates(state, report, resource)
+        let (replica, need, target) = candidates(state, report, resource, clocks.now)
             .into_iter()
+            .filter(|(replica, _)| !required.contains(&replica.id))
             .map(|(replica, usage)| (replica, expected(state, replica, usage, resource)))
             .filter(|(replica, need)| with_margin(resource, *need) <= slack_max && tried.insert(replica.service))
             .take(SERVICES_PER_SHORTAGE)
@@ -218,8 +223,13 @@ impl Relief {
 }
 
 /// Returns the replicas whose move would help: those that end the shortage, smallest first, and then the others, largest first.
-/// There are none if the replicas that are already leaving end it.
-fn candidates<'a>(state: &'a State, report: &UsageReport, resource: Compute) -> Vec<(&'a Replica, Usage)> {
+/// Those that have failed to move come last. There are none if the replicas that are already leaving end it.
+fn candidates<'a>(
+    state: &'a State,
+    report: &UsageReport,
+    resource: Compute,
+    now: Timestamp,
+) -> Vec<(&'a Replica, Usage)> {
     let supply = report.supply(resource);
     let mut missing = -resource.slack(supply);
     let mut found = Vec::new();
@@ -233,16 +243,16 @@ fn candidates<'a>(state: &'a State, report: &UsageReport, resource: Compute) -> 
         };
         // It takes whatever it gets, and would saturate the next node too.
         let is_unbounded = resource == Compute::Cpu && usage.cpu.0 > supply.total / 4 * 3;
-        if !is_unbounded && may_move(state, replica, *usage, resource) {
+        if !is_unbounded && !awaits_retry(replica, now) && may_move(state, replica, *usage, resource) {
             found.push((replica, *usage));
         }
     }
     if missing <= 0 {
         return Vec::new();
     }
-    found.sort_by_key(|(_, usage)| {
+    found.sort_by_key(|(replica, usage)| {
         let surplus = i128::from(resource.of(*usage)) - missing;
-        (surplus < 0, surplus.abs())
+        (replica.extra.relocation.is_some(), surplus < 0, surplus.abs())
     });
     found
 }
@@ -252,7 +262,15 @@ fn may_move(state: &State, replica: &Replica, usage: Usage, resource: Compute) -
     state.service(replica.service).is_some_and(|service| {
         resource.exceeds(usage, reservation(&service.spec))
             && !service.rollout.as_deref().is_some_and(Rollout::is_running)
-            && check_movable(state, replica).is_ok()
+            && matches!(check_movable(state, replica), Ok(()) | Err(Immovable::MoveFailed))
+    })
+}
+
+/// Whether relief has just failed to move the replica. A shortage does not wait for the backoff of other moves.
+fn awaits_retry(replica: &Replica, now: Timestamp) -> bool {
+    let earlier = replica.extra.relocation.as_ref();
+    earlier.is_some_and(|earlier| {
+        earlier.request.cause == RelocationCause::Relief && now.since(earlier.since) < RETRY_DELAY
     })
 }
 

@@ -1,6 +1,7 @@
 //! Tests of estimates and relief on two nodes with 4 cores and 1,000 MiB.
 
-use gantry_model::spec::Usage;
+use gantry_model::object::{RelocationCause, RelocationRequest};
+use gantry_model::spec::{ServiceSpec, Usage};
 use gantry_model::usage_report::Supply;
 use gantry_model::{ByteSize, MilliCpu, ReplicaId, ServiceId, Timestamp};
 use gantry_scheduler::SchedulerCache;
@@ -36,7 +37,7 @@ impl Fixture {
             objects.push(Object::Node(from_value(node).expect("a node")));
         }
         let spec = json!({
-            "mode": { "replicated": { "replicas": 1 } }, "placement": { "rebalance": "conservative" },
+            "mode": { "replicated": { "replicas": 1 } },
             "template": { "containers": [{ "name": "main", "spec": { "image": "app:1" } }] },
         });
         for id in 1..=3 {
@@ -65,6 +66,15 @@ impl Fixture {
             self.state
                 .apply(self.state.revision() + 1, 1, &Transaction::new(Timestamp(1), ops));
         }
+    }
+
+    /// Changes the spec of a service and of its replica.
+    fn edit(&mut self, id: u64, edit: impl FnOnce(&mut ServiceSpec)) {
+        let mut service = self.state.service(ServiceId(id)).expect("a service").clone();
+        let mut revision = self.state.revision_of(service.id, 1).expect("a revision").clone();
+        edit(std::sync::Arc::make_mut(&mut service.spec));
+        revision.spec = service.spec.clone();
+        self.write(vec![Op::put(Object::Revision(revision)), Op::put(service)]);
     }
 
     fn report(&mut self, node: u64, (cpu, mib): Amounts, replicas: &[Amounts]) {
@@ -187,4 +197,57 @@ fn cpu_is_relieved_late_and_only_if_that_helps() {
             assert_eq!(fixture.run(100).len(), expected, "{replicas:?} beside {other:?}");
         }
     }
+}
+
+#[test]
+fn a_cancelled_move_delays_relief_only_if_it_was_for_relief() {
+    let mut fixture = Fixture::new();
+    let replica = ReplicaId(1);
+    let cancel = Op::Relocate { replica, request: None };
+    let request = RelocationRequest::new(RelocationCause::Balance, "n2 is better");
+    fixture.write(vec![Op::relocate(replica, request), cancel.clone()]);
+    let run_short = |fixture: &mut Fixture, seconds| {
+        fixture.report(2, IDLE, &[]);
+        fixture.report(1, (4000, 150), &[(0, 100)]);
+        fixture.run(seconds)
+    };
+    assert_eq!(run_short(&mut fixture, 10), [1]);
+    fixture.write(vec![cancel]);
+    assert!(run_short(&mut fixture, 100).is_empty());
+    assert_eq!(run_short(&mut fixture, 30), [1]);
+}
+
+#[test]
+fn a_replica_that_its_neighbor_requires_stays() {
+    let mut fixture = Fixture::new();
+    let affinity = from_value(json!({ "service": "s2", "rule": "affinity" })).expect("an affinity");
+    fixture.edit(1, |spec| spec.placement.service_affinity.push(affinity));
+    fixture.report(2, IDLE, &[]);
+    fixture.report(1, (4000, 150), &[(0, 30), (0, 100), (0, 600)]);
+    assert_eq!(fixture.run(10), [3]);
+}
+
+#[test]
+fn node_cannot_raise_an_estimate_above_the_limits() {
+    let mut fixture = Fixture::new();
+    fixture.edit(1, |spec| {
+        spec.template.containers[0].resources.memory_limit = Some(ByteSize::mib(300));
+    });
+    assert_eq!(fixture.measure(1, 900), Some(300));
+}
+
+#[test]
+fn node_cannot_raise_an_estimate_far_above_what_the_others_report() {
+    let mut fixture = Fixture::new();
+    let mut hostile = fixture.state.node(NodeId(1)).expect("a node").clone();
+    hostile.facts.memory = ByteSize::mib(1 << 20);
+    let mut honest = fixture.state.replica(ReplicaId(1)).expect("a replica").clone();
+    honest.id = ReplicaId(4);
+    honest.slot = gantry_model::object::Slot::Index(2);
+    honest.node = Some(NodeId(2));
+    honest.address = "10.128.2.3".parse().ok();
+    fixture.write(vec![Op::put(hostile), Op::put(Object::Replica(honest))]);
+    assert_eq!(fixture.measure(1, 1 << 20), Some(1024));
+    fixture.report(2, IDLE, &[(0, 500); 4]);
+    assert_eq!(fixture.measure(1, 1 << 20), Some(2000));
 }

@@ -240,6 +240,7 @@ impl Agent {
             config.cgroup_parent.clone(),
             shutdown.clone(),
         );
+        let connection_demand = datapath.connection_demand();
         let network = ServiceNetwork::new(datapath, dns);
         let volumes = LocalVolumes::new(config.data_dir.clone());
         let shared = Arc::new(Shared {
@@ -254,10 +255,12 @@ impl Agent {
             clock: Clock::new(Arc::new(System)),
             cluster_view: arc_swap::ArcSwap::default(),
             ingress: NodeIngress::new(&config),
+            connection_demand,
             lease: Lease::open(&config.run_dir),
             evictions: Default::default(),
             node_shutdown: Default::default(),
             one_offs: Default::default(),
+            demand: Default::default(),
             requests: tokio::sync::broadcast::Sender::new(REPLICA_REQUESTS_MAX),
             pod_data: Default::default(),
             pod_tokens: node::pod_tokens::PodTokens::new(servers.clone()),

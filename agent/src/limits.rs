@@ -195,7 +195,7 @@ pub const GC_INTERVAL: DurationMs = DurationMs(300_000);
 /// Delay before a garbage collection that has failed is repeated.
 pub const GC_RETRY: DurationMs = DurationMs(3_000);
 
-/// Interval between usage samples of autoscaled replicas. The leader evaluates them at the same interval.
+/// Interval between the regular reports of the usage of autoscaled replicas, and of demand.
 pub const USAGE_INTERVAL: DurationMs = DurationMs(5_000);
 
 const _: () = assert!(REPORT_INTERVAL.0 <= 10, "reports must not be delayed noticeably");

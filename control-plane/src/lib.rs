@@ -34,6 +34,7 @@ mod server;
 mod session;
 
 pub use api::grpc::run_manifest_trial_if_invoked;
+pub use gantry_leader::tasks::machines::Pool as MachinePool;
 pub use membership::config::{InitConfig, JoinConfig, SERVER_PORT, ServerConfig};
 pub use membership::init::{InitReport, identity_dir, init};
 pub use membership::keys::{export_identity, unlock};

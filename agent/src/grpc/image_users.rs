@@ -1,14 +1,16 @@
 //! Finds the images that must stay on this node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use gantry_image_store::Store;
 use gantry_lifecycle::State;
 use gantry_model::assignment::{NodeAssignment, ReplicaAssignment};
+use gantry_model::phase::Desired;
 use gantry_model::{ApiError, Digest, ImageReference};
 
 use super::NodeService;
+use crate::node::cluster_view::ClusterView;
 use crate::node::context::Shared;
 
 impl NodeService {
@@ -29,6 +31,20 @@ impl NodeService {
     }
 }
 
+/// Returns a stopped replica of the newest revision of each service that can sleep. A wake-up prefers this node, and must not wait for a pull.
+fn sleeping(view: &ClusterView) -> impl Iterator<Item = &ReplicaAssignment> {
+    let mut newest = BTreeMap::new();
+    let can_wake =
+        |replica: &&ReplicaAssignment| replica.desired == Desired::Stop && replica.spec.sleep_after().is_some();
+    for replica in view.replicas.values().map(Arc::as_ref).filter(can_wake) {
+        let known: &mut &ReplicaAssignment = newest.entry(replica.service).or_insert(replica);
+        if known.revision < replica.revision {
+            *known = replica;
+        }
+    }
+    newest.into_values()
+}
+
 /// Returns the images that this node's replicas may still need.
 pub(super) fn of_replicas(shared: &Shared, store: &Store) -> Result<BTreeSet<Digest>, ApiError> {
     let records = shared.disk.records()?;
@@ -40,7 +56,11 @@ pub(super) fn of_replicas(shared: &Shared, store: &Store) -> Result<BTreeSet<Dig
     let started = started.filter_map(|image| image.digest);
     // A new replica has no record yet, and a record names a new image only once that has been fetched.
     let view = shared.cluster_view.load_full();
-    let assigned: Vec<_> = view.running().map(ReplicaAssignment::extended_spec).collect();
+    let assigned: Vec<_> = view
+        .running()
+        .chain(sleeping(&view))
+        .map(ReplicaAssignment::extended_spec)
+        .collect();
     let specs = active.map(|record| &record.item.spec).chain(&assigned);
     let containers = specs.flat_map(|spec| spec.containers());
     let containers: Vec<_> = containers.collect();

@@ -22,6 +22,7 @@ use crate::limits::{
 use crate::network::health_checks::HealthChecks;
 use crate::network::host_ports::HostPorts;
 use crate::node::context::Shared;
+use crate::node::demand::Occasion;
 
 /// The latest desired network.
 #[derive(Debug, Clone, Default)]
@@ -208,6 +209,10 @@ impl Datapath {
                 self.retry.reset();
                 self.publish_tunnels();
                 self.update_ingress(is_saved_set, now).await;
+                // The leader stops a sleeping service's replicas after the acknowledgement, unless it has a report of their clients.
+                if self.shared.demand.follow(&self.shared.cluster_view.load().services) {
+                    self.shared.report_demand(Occasion::Sleep).await;
+                }
                 let set = desired.set;
                 let settled = self.shared.drivers.network.settled();
                 self.settling.push_back(settled.map(move |()| set).boxed());

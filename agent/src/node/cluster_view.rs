@@ -1,6 +1,5 @@
 //! What this node knows about the cluster.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gantry_model::assignment::{
@@ -86,16 +85,6 @@ impl ClusterView {
     pub fn peers_after(&self, node: NodeId) -> impl Iterator<Item = &Arc<PeerAssignment>> {
         let after = self.peers.values().filter(move |peer| peer.id > node);
         after.chain(self.peers.values().filter(move |peer| peer.id < node))
-    }
-
-    /// Returns the services that autoscale on request rate, keyed by their name in ingress reports.
-    #[must_use]
-    pub fn request_scaled(&self) -> BTreeMap<String, ServiceId> {
-        let is_counted =
-            |service: &&Arc<FrontendAssignment>| service.ingress.as_ref().is_some_and(|ingress| ingress.is_counted);
-        let counted = self.services.values().filter(is_counted);
-        let named = counted.map(|service| (format!("{}/{}", service.namespace, service.name), service.id));
-        named.collect()
     }
 }
 

@@ -16,6 +16,7 @@ use crate::drivers::volumes::gate::MoveGate;
 use crate::host::blocking;
 use crate::host::clock::Clock;
 use crate::node::cluster_view::ClusterView;
+use crate::node::demand::{DemandMeter, Occasion};
 use crate::node::docker_sockets::DockerSockets;
 use crate::node::ingress::NodeIngress;
 use crate::node::lease::Lease;
@@ -39,6 +40,10 @@ pub struct Shared {
     pub cluster_view: ArcSwap<ClusterView>,
     /// The HTTP ingress.
     pub ingress: NodeIngress,
+    /// The connections to the virtual IPs and published ports of the frontends that have a demand policy.
+    pub connection_demand: gantry_datapath::ConnectionDemand,
+    /// The demand that has not been reported yet.
+    pub demand: DemandMeter,
     /// The lease that exclusive replicas run under.
     pub lease: Lease,
     /// Node information that is sent to the leader whenever it changes.
@@ -72,6 +77,14 @@ pub struct Shared {
 }
 
 impl Shared {
+    /// Takes what the ingress and the data path have counted, and queues the samples that are due.
+    pub(crate) async fn report_demand(&self, occasion: Occasion) {
+        let (requests, connections) = tokio::join!(self.ingress.take_demand(), self.connection_demand.take());
+        let requests = requests.unwrap_or_else(|| self.demand.assume_in_use());
+        let samples = self.demand.record(&requests, &connections, occasion, self.clock.now());
+        self.outbox.add_demand(samples);
+    }
+
     /// Runs an operation on the data directory in the blocking thread pool.
     pub(crate) async fn on_disk<T: Send + 'static>(
         self: &Arc<Self>,

@@ -8,14 +8,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use gantry_daemon::ProcessError;
 use gantry_dialer::AddressPolicy;
 use gantry_ingress::process::Handle;
 use gantry_ingress::{Report, ResponseCounts, with_source};
 use gantry_model::ServiceId;
-use tokio::sync::Mutex;
+use gantry_model::demand::Flow;
+use tokio::sync::{Mutex, watch};
 
 use crate::config::AgentConfig;
 use crate::host::confinement::{limit_memory, memory_limit};
@@ -23,12 +26,24 @@ use crate::host::{blocking, faults};
 use crate::node::cluster_view::ClusterView;
 use crate::node::ingress_content::{IngressContent, IngressSelection};
 
+/// The delay before a process that has failed a poll for demand is polled again.
+const DEMAND_RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// Manages the node's ingress process.
 #[derive(Default)]
 pub struct NodeIngress {
     spec: Option<ProcessSpec>,
     selection: std::sync::Mutex<IngressSelection>,
     state: Mutex<State>,
+    /// Follows the process of `state`, which is locked for as long as an update takes.
+    source: watch::Sender<Option<Arc<DemandSource>>>,
+}
+
+/// A process whose demand is measured.
+struct DemandSource {
+    process: Arc<Handle>,
+    /// Whether this agent has not taken its demand yet.
+    is_new: AtomicBool,
 }
 
 /// How to reach and launch the ingress process.
@@ -64,6 +79,7 @@ impl NodeIngress {
             spec: is_enabled.then(|| ProcessSpec::of(config)),
             selection: std::sync::Mutex::default(),
             state: Mutex::default(),
+            source: watch::Sender::new(None),
         }
     }
 
@@ -95,6 +111,7 @@ impl NodeIngress {
         let Some(spec) = &self.spec else { return false };
         let mut state = self.state.lock().await;
         state.adopt(spec).await;
+        self.follow(&state);
         state.process.is_some()
     }
 
@@ -136,6 +153,7 @@ impl NodeIngress {
         };
         let mut state = self.state.lock().await;
         let updated = state.reconcile(spec, content, settings).await;
+        self.follow(&state);
         let updated = updated.map_err(|error| with_source(&error));
         faults::record("update the ingress routing table", &updated);
         if let Err(message) = updated {
@@ -149,7 +167,59 @@ impl NodeIngress {
             return std::future::pending().await;
         };
         process.exited().await;
-        self.state.lock().await.clear_if_exited();
+        let mut state = self.state.lock().await;
+        state.clear_if_exited();
+        self.follow(&state);
+    }
+
+    /// Returns the flows since the previous call, of the frontends that have a demand policy and are not idle; `None` if the process
+    /// does not respond.
+    pub async fn take_demand(&self) -> Option<BTreeMap<ServiceId, Flow>> {
+        let Some(source) = self.source.borrow().clone() else {
+            return Some(BTreeMap::new());
+        };
+        let is_first = source.is_new.swap(false, Relaxed);
+        let mut flows = match source.process.take_demand().await {
+            Ok(flows) => flows,
+            Err(error) => {
+                tracing::debug!(
+                    error = with_source(&error),
+                    "failed to measure the demand in the ingress"
+                );
+                return None;
+            }
+        };
+        if is_first {
+            // The requests since the previous agent stopped would appear as one surge. One of them shows that the service is in use.
+            for flow in flows.values_mut() {
+                flow.arrived = 1;
+                flow.completed = 0;
+                flow.busy_ms = 0;
+            }
+        }
+        Some(flows)
+    }
+
+    /// Completes once a request has begun to wait for a wake-up since the last call of [`Self::take_demand`]. It also completes for a
+    /// process that is new to this agent, whose waiting requests the previous agent may not have reported. It is cancel-safe.
+    pub async fn wait_for_demand(&self) {
+        let mut sources = self.source.subscribe();
+        loop {
+            let source = sources.borrow_and_update().clone();
+            tokio::select! {
+                () = wake_up_requested(source) => return,
+                _ = sources.changed() => {}
+            }
+        }
+    }
+
+    fn follow(&self, state: &State) {
+        let followed = self.source.borrow().as_ref().map(|source| Arc::as_ptr(&source.process));
+        if followed != state.process.as_ref().map(Arc::as_ptr) {
+            let is_new = AtomicBool::new(true);
+            let source = state.process.clone().map(|process| DemandSource { process, is_new });
+            self.source.send_replace(source.map(Arc::new));
+        }
     }
 
     /// Returns the ingress's statistics since it started.
@@ -179,19 +249,14 @@ impl NodeIngress {
             None => Some(ResponseCounts::new()),
         }
     }
+}
 
-    /// Returns the number of requests served since the process started. `of` maps the service names in reports to IDs.
-    pub async fn requests(&self, of: &BTreeMap<String, ServiceId>) -> BTreeMap<ServiceId, u64> {
-        let mut requests = BTreeMap::new();
-        if of.is_empty() {
-            return requests;
-        }
-        for route in self.report("").await.routes {
-            if let Some(service) = of.get(&route.service) {
-                *requests.entry(*service).or_default() += route.requests;
-            }
-        }
-        requests
+async fn wake_up_requested(source: Option<Arc<DemandSource>>) {
+    let Some(source) = source else {
+        return std::future::pending().await;
+    };
+    while !source.is_new.load(Relaxed) && source.process.wait_for_demand().await.is_err() {
+        tokio::time::sleep(DEMAND_RETRY_DELAY).await;
     }
 }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster_view;
 pub(crate) mod context;
+pub mod demand;
 pub(crate) mod docker_sockets;
 pub(crate) mod health;
 pub(crate) mod ingress;

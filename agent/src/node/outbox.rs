@@ -8,9 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use gantry_model::demand::{DemandSample, UsageSample};
 use gantry_model::event::EventKind;
 use gantry_model::phase::{Observed, Phase};
-use gantry_model::spec::Usage;
 use gantry_model::usage_report::UsageReport;
 use gantry_model::{ReplicaId, ServiceId, Timestamp};
 use gantry_proto::internal::ReplicaWarning;
@@ -18,6 +18,9 @@ use tokio::sync::Notify;
 
 /// Maximum number of warnings that are kept for a replica, whose containers can choose parts of their messages.
 const WARNINGS_MAX: usize = 32;
+
+/// Maximum number of unsent samples of demand per frontend. Without a session, the oldest are dropped.
+const DEMAND_SAMPLES_MAX: usize = 4;
 
 /// The latest status of each replica, and which statuses have not been sent yet.
 #[derive(Debug, Default)]
@@ -39,9 +42,9 @@ struct Inner {
     /// Replicas with warnings that this session has not sent.
     unsent_warnings: BTreeSet<ReplicaId>,
     /// Recent resource usage per replica, until sent.
-    usage: BTreeMap<ReplicaId, Usage>,
-    /// Recent request rate per service, in thousandths per second, until sent.
-    requests: BTreeMap<ServiceId, u64>,
+    usage: BTreeMap<ReplicaId, UsageSample>,
+    /// Recent demand per frontend in order of time, until sent.
+    demand: BTreeMap<ServiceId, Vec<DemandSample>>,
     /// The latest usage of the node, which a new leader needs again.
     load: Option<UsageReport>,
     is_load_sent: bool,
@@ -236,13 +239,29 @@ impl StatusOutbox {
         updates
     }
 
-    /// Records current resource usage and request rates (in thousandths per second).
-    pub fn set_metrics(&self, usage: BTreeMap<ReplicaId, Usage>, requests: BTreeMap<ServiceId, u64>) {
-        let mut inner = self.lock();
-        inner.usage = usage;
-        inner.requests = requests;
-        drop(inner);
+    /// Records the usage of containers. It replaces what has not been sent.
+    pub fn set_usage(&self, usage: BTreeMap<ReplicaId, UsageSample>) {
+        self.lock().usage = usage;
         self.changed.notify_one();
+    }
+
+    /// Queues samples of the demand for frontends.
+    pub fn add_demand(&self, samples: Vec<(ServiceId, DemandSample)>) {
+        let mut inner = self.lock();
+        for (frontend, sample) in samples {
+            let unsent = inner.demand.entry(frontend).or_default();
+            if unsent.len() == DEMAND_SAMPLES_MAX {
+                unsent.remove(0);
+            }
+            unsent.push(sample);
+            self.changed.notify_one();
+        }
+    }
+
+    /// Returns whether a sample of demand has not been sent.
+    #[must_use]
+    pub fn has_demand(&self) -> bool {
+        !self.lock().demand.is_empty()
     }
 
     /// Records the usage of the node.
@@ -264,9 +283,9 @@ impl StatusOutbox {
 
     /// Takes the unsent metrics.
     #[must_use]
-    pub fn take_metrics(&self) -> (BTreeMap<ReplicaId, Usage>, BTreeMap<ServiceId, u64>) {
+    pub fn take_metrics(&self) -> (BTreeMap<ReplicaId, UsageSample>, BTreeMap<ServiceId, Vec<DemandSample>>) {
         let mut inner = self.lock();
-        (std::mem::take(&mut inner.usage), std::mem::take(&mut inner.requests))
+        (std::mem::take(&mut inner.usage), std::mem::take(&mut inner.demand))
     }
 
     /// Waits until there is something to send.

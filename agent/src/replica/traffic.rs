@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use gantry_datapath::{Connections, ListeningPorts};
-use gantry_lifecycle::{LISTEN_TIMEOUT, ListenPhase, PortWarning, list_ports};
+use gantry_lifecycle::{ANY_PORT, LISTEN_TIMEOUT, ListenPhase, PortWarning, list_ports};
 use gantry_model::assignment::{FrontendAssignment, ReplicaAssignment};
 use gantry_model::phase::StateReason;
-use gantry_model::spec::{EndpointMode, Protocol};
+use gantry_model::spec::{EndpointMode, Protocol, QUEUE_TIMEOUT, ServiceSpec};
 use gantry_model::{DurationMs, ReplicaId};
 
 use crate::limits::{
@@ -33,11 +33,25 @@ pub(super) fn ports(item: &ReplicaAssignment) -> BTreeSet<u16> {
         .map(|port| port.port);
     let labels = item.spec.template.labels.iter().chain(&item.spec.labels);
     let labeled = labels.filter_map(|(key, value)| traefik_port(key, value).filter(|_| !is_checked));
-    tcp.map(|port| port.target)
+    let known = tcp
+        .map(|port| port.target)
         .chain(ingress)
         .chain(declared)
-        .chain(labeled)
-        .collect()
+        .chain(labeled);
+    let mut ports: BTreeSet<u16> = known.collect();
+    // The connections that were held for a wake-up are released when it is ready, and would be refused.
+    if ports.is_empty() && item.spec.ports.is_empty() && !is_checked && item.spec.sleep_after().is_some() {
+        ports.insert(ANY_PORT);
+    }
+    ports
+}
+
+/// Returns how long a started program may take to listen before it is assumed ready. If it can sleep, that is as long as its clients are held.
+pub(super) fn listen_timeout(spec: &ServiceSpec) -> DurationMs {
+    match spec.sleep_after() {
+        Some(_) => spec.demand.queue_timeout.unwrap_or(QUEUE_TIMEOUT).max(LISTEN_TIMEOUT),
+        None => LISTEN_TIMEOUT,
+    }
 }
 
 /// Returns the TCP port in a label that specifies where Traefik connects.
@@ -57,17 +71,25 @@ pub(super) async fn wait_listening(
     id: ReplicaId,
     ports: &BTreeSet<u16>,
     phase: ListenPhase,
+    timeout: DurationMs,
 ) -> Option<PortWarning> {
     let mut pause = POLL_INTERVAL_FIRST;
     if !matches!(phase, ListenPhase::Starting) {
         pause = LISTEN_POLL_INTERVAL_SLOW;
     }
     let (reported, until, interval) = match phase {
-        ListenPhase::Starting => (None, shared.clock.now().after(LISTEN_TIMEOUT), LISTEN_POLL_INTERVAL),
+        ListenPhase::Starting => (None, shared.clock.now().after(timeout), LISTEN_POLL_INTERVAL),
         ListenPhase::AssumedReady(reported) => (reported, shared.clock.now(), LISTEN_POLL_INTERVAL_SLOW),
     };
     loop {
         let warning = match shared.drivers.network.listening(id).await {
+            Ok(listening) if ports.contains(&ANY_PORT) => {
+                if !listening?.reachable.is_empty() || shared.clock.now() >= until {
+                    return None;
+                }
+                back_off(&mut pause, interval).await;
+                continue;
+            }
             Ok(listening) => listen_warning(ports, &listening?),
             Err(error) => {
                 tracing::warn!(%error, replica = %id, "failed to list the replica's listening ports");

@@ -728,8 +728,9 @@ impl Worker {
         let shared = Arc::clone(&self.shared);
         let id = self.id();
         let ports = self.record.machine.policy().ports.clone();
+        let timeout = traffic::listen_timeout(&self.record.item.spec);
         let task = self.spawn(async move {
-            let warning = traffic::wait_listening(&shared, id, &ports, phase).await;
+            let warning = traffic::wait_listening(&shared, id, &ports, phase, timeout).await;
             Some(Event::Listening { attempt, warning })
         });
         if let Some(before) = self.listen_task.replace(task) {

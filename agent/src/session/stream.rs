@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use gantry_lifecycle::Update;
 use gantry_model::assignment_digest::BucketMask;
+use gantry_model::demand::{DemandSample, UsageSample};
 use gantry_model::spec::Usage;
 use gantry_model::usage_report::UsageReport;
 use gantry_model::{ApiError, DurationMs, ReplicaId, ServiceId, Timestamp};
@@ -154,7 +155,10 @@ impl<'a> SessionStream<'a> {
             }
             Wake::Announced => self.link.request_probe(),
             Wake::Deferred => self.shared.outbox.queue_due(now),
-            Wake::Outbox if now < self.next_report_at() => self.flush_at = Some(self.next_report_at()),
+            Wake::Outbox if now < self.next_report_at() => {
+                self.flush_at = Some(self.next_report_at());
+                self.send_demand()?;
+            }
             Wake::Resend => {
                 self.resend_at = None;
                 self.shared.outbox.resend_all();
@@ -225,19 +229,30 @@ impl<'a> SessionStream<'a> {
         }
     }
 
-    fn report(&mut self, now: Timestamp) -> Result<(), SessionLoss> {
-        let (usage, requests) = self.shared.outbox.take_metrics();
-        let load = self.shared.outbox.take_load().as_ref().map(node_load);
-        if !usage.is_empty() || !requests.is_empty() || load.is_some() {
-            let items = usage.iter().map(usage_item).collect();
-            let requests = requests.iter().map(requests_item).collect();
-            self.link
-                .send(agent_message::Message::MetricsReport(internal::MetricsReport {
-                    items,
-                    requests,
-                    load,
-                }))?;
+    /// Sends the metrics ahead of the statuses if they include demand, for which clients may wait.
+    fn send_demand(&mut self) -> Result<(), SessionLoss> {
+        match self.shared.outbox.has_demand() {
+            true => self.send_metrics(),
+            false => Ok(()),
         }
+    }
+
+    fn send_metrics(&mut self) -> Result<(), SessionLoss> {
+        let (usage, demand) = self.shared.outbox.take_metrics();
+        let load = self.shared.outbox.take_load().as_ref().map(node_load);
+        if usage.is_empty() && demand.is_empty() && load.is_none() {
+            return Ok(());
+        }
+        let report = internal::MetricsReport {
+            items: usage.iter().map(sample_item).collect(),
+            demand: demand.iter().flat_map(demand_items).collect(),
+            load,
+        };
+        self.link.send(agent_message::Message::MetricsReport(report))
+    }
+
+    fn report(&mut self, now: Timestamp) -> Result<(), SessionLoss> {
+        self.send_metrics()?;
         let reports = self.shared.outbox.take(STATUSES_PER_MESSAGE);
         // Taken after the statuses, so that no status overtakes an earlier warning.
         let warnings = self.shared.outbox.take_warnings();
@@ -253,6 +268,8 @@ impl<'a> SessionStream<'a> {
 
     fn send_acks(&mut self) -> Result<(), SessionLoss> {
         let ack = *self.channels.acks.borrow_and_update();
+        // An acknowledgement must not overtake the demand that was measured for it.
+        self.send_demand()?;
         let before = std::mem::replace(&mut self.last_ack, ack);
         if ack.resyncs != before.resyncs {
             let set = ack.applied.number;
@@ -303,14 +320,24 @@ fn usage_item((replica, usage): (&ReplicaId, &Usage)) -> internal::ReplicaUsage 
         replica: replica.0,
         cpu_milli: usage.cpu.0,
         memory_bytes: usage.memory.0,
+        ..internal::ReplicaUsage::default()
     }
 }
 
-fn requests_item((service, rate_milli): (&ServiceId, &u64)) -> internal::ServiceRequests {
-    internal::ServiceRequests {
-        service: service.0,
-        rate_milli: *rate_milli,
+fn sample_item((container, sample): (&ReplicaId, &UsageSample)) -> internal::ReplicaUsage {
+    internal::ReplicaUsage {
+        period_ms: sample.period.0,
+        is_saturated: sample.is_saturated,
+        ..usage_item((container, &sample.usage))
     }
+}
+
+fn demand_items((frontend, samples): (&ServiceId, &Vec<DemandSample>)) -> Vec<internal::FrontendDemand> {
+    let item = |sample: &DemandSample| internal::FrontendDemand {
+        frontend: frontend.0,
+        sample: Some(sample.to_proto()),
+    };
+    samples.iter().map(item).collect()
 }
 
 fn status_item(reports: StatusUpdate) -> StatusItem {

@@ -34,6 +34,7 @@ pub(crate) fn node() -> NodeAssignment {
         volume_moves: Vec::new(),
         recovery: None,
         unverified_volumes: Vec::new(),
+        sleeping_volumes: Default::default(),
         images_to_prepare: Vec::new(),
         internal: Default::default(),
     }

@@ -2,6 +2,7 @@
 //!
 //! Only the server is fake. Each test creates and removes its own cgroups and directories.
 
+mod assignments;
 mod pods;
 
 use std::collections::BTreeMap;
@@ -35,6 +36,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
+use self::assignments::{data, service};
 use crate::testing::server::{Cluster, Server};
 use crate::testing::{DEADLINE, node, replica, until, until_or_timeout};
 use crate::{AgentConfig, Join};
@@ -389,50 +391,6 @@ async fn terminal_size(client: &mut NodeAgentClient<Channel>, id: u64, rows: u32
     }
     let printed = String::from_utf8(printed).expect("text");
     printed.lines().last().unwrap_or_default().trim().to_string()
-}
-
-fn service(name: &str, vip: Ipv4Addr) -> Assignment {
-    let network = ServiceNetwork {
-        vip: Some(vip),
-        names: vec![name.to_string()],
-        ..ServiceNetwork::default()
-    };
-    Assignment::Frontend(Arc::new(FrontendAssignment {
-        id: ServiceId(1),
-        namespace: "shop".parse().expect("a name"),
-        name: name.parse().expect("a name"),
-        endpoint_mode: Default::default(),
-        balance: Default::default(),
-        traffic: Default::default(),
-        networks: [("shop_default".to_string(), network)].into(),
-        ports: Vec::new(),
-        endpoints: Vec::new(),
-        members: BTreeMap::new(),
-        ingress: None,
-        vip_ports: Vec::new(),
-        has_selector: false,
-        target_overrides: Vec::new(),
-        external_name: None,
-        policies: Vec::new(),
-        node_access: Default::default(),
-        one_off_of: None,
-        floating: None,
-        hosts: Vec::new(),
-    }))
-}
-
-fn data(id: u64, kind: DataKind, name: &str, content: &str) -> Assignment {
-    Assignment::Data(DataRecord {
-        id: DataId(id),
-        kind,
-        namespace: "shop".parse().expect("a name"),
-        name: name.parse().expect("a name"),
-        version: 1,
-        data: gantry_model::resource::single_entry(content.into()),
-        labels: BTreeMap::new(),
-        created_at: Timestamp(1),
-        binary_keys: Vec::new(),
-    })
 }
 
 fn data_mount(id: u64, name: &str, target: &str, mode: u32) -> DataMount {

@@ -1,169 +1,276 @@
-//! Periodically samples the autoscaling metrics and reports them to the leader: CPU and memory of replicas, and ingress
-//! request rates.
+//! Measures the CPU and memory of autoscaled replicas, and reports them to the leader.
 //!
-//! Only autoscaled services are measured. Metrics for all replicas of a large cluster would make up most of the
-//! leader's traffic.
+//! Only autoscaled services are measured. Metrics for all replicas of a large cluster would make up most of the leader's traffic. For the
+//! same reason, a replica is reported between the regular samples only if it lacks CPU time or its usage has changed.
 //!
 //! **Invariant:** a replica was ready at both ends of each sample, so the CPU time that it needs to start never causes scaling.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use gantry_model::spec::Usage;
-use gantry_model::{ByteSize, DurationMs, MilliCpu, ReplicaId, ServiceId, Timestamp};
+use gantry_model::demand::UsageSample;
+use gantry_model::spec::{ScalingAlgorithm, Usage};
+use gantry_model::{ByteSize, DurationMs, MilliCpu, ReplicaId, Timestamp};
 
 use crate::drivers::containers::Containers;
 use crate::host::blocking;
 use crate::limits::USAGE_INTERVAL;
 use crate::node::context::Shared;
 
-/// A container's cumulative CPU time and memory usage at one point in time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Sample {
+/// Interval between the readings of a replica whose service follows its demand.
+const CHECK_INTERVAL: DurationMs = DurationMs::secs(1);
+
+/// The usage, in percent of the limit, from which throttling means a lack of CPU time. Single requests are throttled at any usage.
+const THROTTLED_USAGE_PERCENT: u64 = 85;
+
+/// The share of the time, in percent, for which a container must wait for a CPU to count as saturated.
+const STALLED_PERCENT: u64 = 50;
+
+/// A change of the usage by less than this and a quarter waits for the next regular sample.
+const CHANGE_MIN: MilliCpu = MilliCpu(10);
+
+/// A ready replica of an autoscaled service.
+struct Measured {
+    id: ReplicaId,
+    /// Its containers with their CPU limits. The server adds up those that a target refers to.
+    containers: Vec<(ReplicaId, MilliCpu)>,
+    follows_demand: bool,
+}
+
+/// The cumulative counters of a container, in microseconds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Counters {
+    used: u64,
+    throttled: u64,
+    /// The time in which a process waited for a CPU, which includes throttling; 0 without PSI.
+    stalled: u64,
+}
+
+/// The counters of the containers of a replica at one time.
+#[derive(Debug, Clone)]
+struct Reading {
     at: Timestamp,
-    cpu_us: u64,
-    memory: ByteSize,
+    containers: BTreeMap<ReplicaId, Counters>,
+}
+
+/// The readings of a replica that its next sample refers to.
+#[derive(Debug)]
+struct Gauge {
+    latest: Reading,
+    reported: Reading,
+    reported_cpu: MilliCpu,
+    was_saturated: bool,
 }
 
 /// Collects metrics until the future is dropped.
 pub(super) async fn measure(shared: Arc<Shared>, containers: Containers) {
-    let mut before: BTreeMap<ReplicaId, Sample> = BTreeMap::new();
-    let mut counts = RequestCounts::default();
+    let mut gauges = BTreeMap::new();
     loop {
-        let due = shared.clock.now().after(USAGE_INTERVAL);
-        shared.clock.sleep_until(Some(due)).await;
-        let measured = measured_containers(&shared);
-        let readings = match measured.is_empty() {
-            true => BTreeMap::new(),
-            false => read(&shared, containers.clone(), measured).await,
+        let replicas = measured_replicas(&shared);
+        let interval = if replicas.is_empty() && gauges.is_empty() && !expects_replicas(&shared) {
+            USAGE_INTERVAL
+        } else {
+            let shared = Arc::clone(&shared);
+            let containers = containers.clone();
+            gauges = blocking(move || report(&shared, &containers, &replicas, gauges)).await;
+            CHECK_INTERVAL
         };
-        let usage: BTreeMap<ReplicaId, Usage> = readings
-            .iter()
-            .filter_map(|(id, now)| Some((*id, usage(before.get(id)?, now)?)))
-            .collect();
-        let now = shared.clock.now();
-        let counted = shared
-            .ingress
-            .requests(&shared.cluster_view.load_full().request_scaled())
-            .await;
-        let requests = counts.next(counted, now);
-        if !usage.is_empty() || !requests.is_empty() {
-            shared.outbox.set_metrics(usage, requests);
-        }
-        before = readings;
+        shared.clock.sleep_until(Some(shared.clock.now().after(interval))).await;
     }
 }
 
-/// Returns the containers of the ready replicas that are autoscaled. The server adds up those that a target refers to.
-fn measured_containers(shared: &Shared) -> Vec<ReplicaId> {
+/// Returns whether a replica will be measured once it is ready.
+fn expects_replicas(shared: &Shared) -> bool {
     let view = shared.cluster_view.load();
-    let mut containers = Vec::new();
-    for replica in view.running() {
-        let spec = replica.extended_spec();
-        if spec.needs_replica_metrics()
-            && shared
-                .outbox
-                .observed(replica.id)
-                .is_some_and(|observed| observed.ready)
+    view.running().any(|replica| replica.spec.needs_replica_metrics())
+}
+
+fn measured_replicas(shared: &Shared) -> Vec<Measured> {
+    let view = shared.cluster_view.load();
+    let mut measured = Vec::new();
+    for replica in view.running().filter(|replica| replica.spec.needs_replica_metrics()) {
+        if !shared
+            .outbox
+            .observed(replica.id)
+            .is_some_and(|observed| observed.ready)
         {
-            let names = spec.template.long_running().map(|container| &container.name);
-            containers.extend(names.map(|name| spec.template.container_id(replica.id, name)));
+            continue;
+        }
+        let spec = replica.extended_spec();
+        let template = &spec.template;
+        let containers = template.long_running();
+        let limited = containers.map(|member| {
+            (
+                template.container_id(replica.id, &member.name),
+                member.resources.cpu_limit.unwrap_or_default(),
+            )
+        });
+        measured.push(Measured {
+            id: replica.id,
+            containers: limited.collect(),
+            follows_demand: spec
+                .autoscale
+                .as_ref()
+                .is_some_and(|scale| scale.algorithm == ScalingAlgorithm::Demand),
+        });
+    }
+    measured
+}
+
+/// Reads the replicas, reports those that are due, and returns their gauges. Blocks.
+fn report(
+    shared: &Shared,
+    containers: &Containers,
+    replicas: &[Measured],
+    mut earlier: BTreeMap<ReplicaId, Gauge>,
+) -> BTreeMap<ReplicaId, Gauge> {
+    let mut gauges = BTreeMap::new();
+    let mut samples = BTreeMap::new();
+    for replica in replicas {
+        let now = shared.clock.now();
+        let read = || read(containers, replica, now);
+        let mut gauge = earlier.remove(&replica.id).unwrap_or_else(|| Gauge::new(read()));
+        if now > gauge.latest.at && (replica.follows_demand || gauge.is_due(now)) {
+            for (container, mut sample) in gauge.advance(replica, read()) {
+                // A container that has just exited has no usage.
+                if let Some(usage) = containers.supervised(container).and_then(|handle| handle.usage().ok()) {
+                    sample.usage.memory = usage.working_set;
+                    samples.insert(container, sample);
+                }
+            }
+        }
+        gauges.insert(replica.id, gauge);
+    }
+    if !samples.is_empty() {
+        shared.outbox.set_usage(samples);
+    }
+    gauges
+}
+
+fn read(containers: &Containers, replica: &Measured, at: Timestamp) -> Reading {
+    let counters = |(id, _): &(ReplicaId, MilliCpu)| {
+        let (cpu, pressure) = containers.supervised(*id)?.cpu_stats().ok()?;
+        let counters = Counters {
+            used: cpu.total_us,
+            throttled: cpu.throttled_us,
+            stalled: pressure.map_or(0, |pressure| pressure.some.total_us),
+        };
+        Some((*id, counters))
+    };
+    Reading {
+        at,
+        containers: replica.containers.iter().filter_map(counters).collect(),
+    }
+}
+
+impl Gauge {
+    fn new(first: Reading) -> Self {
+        Self {
+            latest: first.clone(),
+            reported: first,
+            reported_cpu: MilliCpu::ZERO,
+            was_saturated: false,
         }
     }
-    containers
-}
 
-/// The cumulative request counts at the last sample.
-#[derive(Debug, Default)]
-struct RequestCounts {
-    at: Timestamp,
-    requests: BTreeMap<ServiceId, u64>,
-    /// Services whose last reported rate was above zero.
-    busy: BTreeSet<ServiceId>,
-}
+    fn is_due(&self, now: Timestamp) -> bool {
+        now.since(self.reported.at) >= USAGE_INTERVAL
+    }
 
-impl RequestCounts {
-    /// Returns the request rates since the last sample, in thousandths per second. A zero rate is reported once;
-    /// afterwards, omission means zero.
-    fn next(&mut self, requests: BTreeMap<ServiceId, u64>, now: Timestamp) -> BTreeMap<ServiceId, u64> {
-        let DurationMs(elapsed) = now.since(std::mem::replace(&mut self.at, now));
-        let before = std::mem::replace(&mut self.requests, requests);
-        let rate = |(service, count): (&ServiceId, &u64)| {
-            let delta = count.checked_sub(*before.get(service)?)?;
-            Some((*service, delta.saturating_mul(1_000_000).checked_div(elapsed)?))
-        };
-        let mut rates: BTreeMap<ServiceId, u64> = self.requests.iter().filter_map(rate).collect();
-        rates.retain(|service, rate| *rate > 0 || self.busy.contains(service));
-        self.busy = rates
-            .iter()
-            .filter(|(_, rate)| **rate > 0)
-            .map(|(service, _)| *service)
-            .collect();
-        rates
+    /// Returns the samples to report by container, without their memory.
+    fn advance(&mut self, replica: &Measured, reading: Reading) -> BTreeMap<ReplicaId, UsageSample> {
+        let previous = std::mem::replace(&mut self.latest, reading);
+        let mut samples = between(replica, &previous, &self.latest);
+        let is_saturated = samples.values().any(|sample| sample.is_saturated);
+        let has_changed = total_cpu(&samples).0.abs_diff(self.reported_cpu.0) > self.reported_cpu.0 / 4 + CHANGE_MIN.0;
+        let was_saturated = std::mem::replace(&mut self.was_saturated, is_saturated);
+        if !(is_saturated || was_saturated || has_changed) {
+            if !self.is_due(self.latest.at) {
+                return BTreeMap::new();
+            }
+            samples = between(replica, &self.reported, &self.latest);
+        }
+        self.reported = self.latest.clone();
+        self.reported_cpu = total_cpu(&samples);
+        samples
     }
 }
 
-async fn read(shared: &Arc<Shared>, containers: Containers, ids: Vec<ReplicaId>) -> BTreeMap<ReplicaId, Sample> {
-    let shared = Arc::clone(shared);
-    let sample_all = move || {
-        let reading = |id: ReplicaId| {
-            let stats = containers.supervised(id)?.stats().ok()?;
-            let reading = Sample {
-                at: shared.clock.now(),
-                cpu_us: stats.cpu.total_us,
-                memory: stats.memory.working_set,
-            };
-            Some((id, reading))
-        };
-        // A container that has just exited has no stats.
-        ids.into_iter().filter_map(reading).collect()
-    };
-    blocking(sample_all).await
+fn total_cpu(samples: &BTreeMap<ReplicaId, UsageSample>) -> MilliCpu {
+    MilliCpu(samples.values().map(|sample| sample.usage.cpu.0).sum())
 }
 
-/// Returns the usage between two samples, or `None` if the container was restarted in between or no time has passed.
-fn usage(before: &Sample, now: &Sample) -> Option<Usage> {
-    let used_us = now.cpu_us.checked_sub(before.cpu_us)?;
-    let DurationMs(elapsed) = now.at.since(before.at);
-    // Microseconds per millisecond are thousandths of a core.
-    (elapsed > 0).then(|| Usage {
-        cpu: MilliCpu(used_us / elapsed),
-        memory: now.memory,
-    })
+/// Returns the usage of each container between two readings, unless it was restarted in between.
+fn between(replica: &Measured, before: &Reading, after: &Reading) -> BTreeMap<ReplicaId, UsageSample> {
+    let period = after.at.since(before.at);
+    let sample = |(id, limit): &(ReplicaId, MilliCpu)| {
+        let before = before.containers.get(id)?;
+        let after = after.containers.get(id)?;
+        // Microseconds per millisecond are thousandths of a core.
+        let cpu = after.used.checked_sub(before.used)?.checked_div(period.0)?;
+        let throttled = after.throttled.saturating_sub(before.throttled);
+        let contended = after.stalled.saturating_sub(before.stalled).saturating_sub(throttled);
+        let is_at_limit = throttled > 0 && cpu * 100 >= limit.0 * THROTTLED_USAGE_PERCENT;
+        let sample = UsageSample {
+            period,
+            usage: Usage {
+                cpu: MilliCpu(cpu),
+                memory: ByteSize(0),
+            },
+            is_saturated: is_at_limit || contended / 10 >= period.0 * STALLED_PERCENT,
+        };
+        Some((*id, sample))
+    };
+    replica.containers.iter().filter_map(sample).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn usage_is_the_difference_between_two_samples() {
-        let reading = |at, cpu_us| Sample {
-            at: Timestamp(at),
-            cpu_us,
-            memory: ByteSize::mib(12),
+    const ID: ReplicaId = ReplicaId(7);
+
+    /// Returns what is reported after each second, for a container with a limit of 500 millicores. The counters are in milliseconds.
+    fn reports(seconds: &[[u64; 3]]) -> Vec<Option<(u64, u64, bool)>> {
+        let replica = Measured {
+            id: ID,
+            containers: vec![(ID, MilliCpu(500))],
+            follows_demand: true,
         };
-        let used = usage(&reading(1_000, 500_000), &reading(6_000, 3_000_000));
-        let half_a_core = Usage {
-            cpu: MilliCpu(500),
-            memory: ByteSize::mib(12),
+        let mut counters = Counters::default();
+        let reading = |second: u64, counters| Reading {
+            at: Timestamp(second * 1000),
+            containers: BTreeMap::from([(ID, counters)]),
         };
-        assert_eq!(used, Some(half_a_core));
-        assert_eq!(usage(&reading(1_000, 500_000), &reading(6_000, 400)), None, "restarted");
-        assert_eq!(usage(&reading(1_000, 5), &reading(1_000, 7)), None);
+        let mut gauge = Gauge::new(reading(0, counters));
+        let mut reports = Vec::new();
+        for (second, [used, throttled, stalled]) in (1..).zip(seconds) {
+            counters.used += used * 1000;
+            counters.throttled += throttled * 1000;
+            counters.stalled += stalled * 1000;
+            let sample = gauge.advance(&replica, reading(second, counters)).remove(&ID);
+            reports.push(sample.map(|sample| (sample.period.0 / 1000, sample.usage.cpu.0, sample.is_saturated)));
+        }
+        reports
     }
 
     #[test]
-    fn zero_rate_is_reported_only_once() {
-        let mut counts = RequestCounts::default();
-        let mut next = |at, count| {
-            let rates = counts.next(BTreeMap::from([(ServiceId(1), count)]), Timestamp(at));
-            rates.get(&ServiceId(1)).copied()
-        };
-        assert_eq!(next(1_000, 500), None, "no previous sample");
-        assert_eq!(next(6_000, 550), Some(10_000), "ten per second");
-        assert_eq!(next(11_000, 550), Some(0));
-        assert_eq!(next(16_000, 550), None);
-        assert_eq!(next(21_000, 3), None, "the ingress was restarted");
+    fn steady_usage_is_reported_at_the_regular_interval_and_a_change_at_once() {
+        let usage = [100, 110, 90, 100, 110, 90, 100, 300].map(|used| [used, 0, 0]);
+        let first = Some((1, 100, false));
+        let regular = Some((5, 100, false));
+        assert_eq!(
+            reports(&usage),
+            [first, None, None, None, None, regular, None, Some((1, 300, false))]
+        );
+    }
+
+    #[test]
+    fn only_throttling_at_the_limit_and_waiting_for_a_cpu_are_saturation() {
+        let is_saturated = |second| reports(&[second])[0].is_some_and(|(_, _, is_saturated)| is_saturated);
+        assert!(is_saturated([495, 500, 500]));
+        assert!(is_saturated([200, 0, 700]));
+        assert!(!is_saturated([200, 600, 600]), "bursts are throttled");
+        assert!(!is_saturated([480, 0, 100]));
     }
 }

@@ -1,9 +1,10 @@
 //! Measures what replicas use and what the ingress serves, keeps the last hour in memory, and answers the queries of servers.
 //!
-//! **Invariant:** nothing is sent without a query, except the samples of autoscaled services and what the [reporter] selects.
+//! **Invariant:** nothing is sent without a query, except the samples of services that are autoscaled or sleep, and what the [reporter] selects.
 //! Out of scope: standalone containers, which belong to no namespace.
 
 mod autoscaling;
+mod demand;
 mod history;
 mod reporter;
 mod sampler;
@@ -77,6 +78,7 @@ impl Recorder {
         let autoscaling = autoscaling::measure(Arc::clone(&self.shared), self.containers.clone());
         tokio::join!(
             autoscaling,
+            demand::measure(&self.shared),
             self.record_resources(),
             self.record_traffic(),
             self.report()

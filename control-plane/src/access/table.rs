@@ -182,6 +182,7 @@ fn cluster(name: &str) -> Option<Method> {
         "PromoteVolume" => write(volumes::promote_volume),
         "ListRecoverableVolumes" => unary(Rule::Fixed(CREATE, NODES_PROXY, Scope::Cluster), Audit::Read),
         "UndeleteVolume" => unary(by_request(volumes::undelete_volume), Audit::Before),
+        "ListMachinePools" => cluster_list(NODES),
         "RemoveNode" => cluster_write(DELETE, NODES),
         "ClusterStatus" | "GetClusterConfig" => unary(Rule::Fixed(GET, CLUSTER, Scope::Shared), Audit::Read),
         "UpdateCluster" => cluster_write(UPDATE, CLUSTER),

@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use gantry_env::{ClockHistory, Env};
+use gantry_leader::tasks::machines::Pool;
 use gantry_model::object::{ClusterConfig, ClusterRecord};
 use gantry_model::{ApiError, DurationMs, ServerId};
 use gantry_proto::api::BackupScheduleReport;
@@ -112,6 +113,8 @@ pub struct Components {
     pub comparisons: Comparisons,
     /// The state of this server's scheduled backups, if it has any.
     pub backup_schedule: ArcSwapOption<BackupScheduleReport>,
+    /// The machine pools of this server's configuration.
+    pub machine_pools: Vec<Pool>,
 }
 
 /// Heartbeat interval and lease duration of nodes.

@@ -154,6 +154,7 @@ impl Driver {
             Some(write_request) = self.term.fast_path.recv(), if is_idle => Event::FastPathWrite(write_request),
             ops = self.reports.recv(), if self.controller.accepts_reports() => Event::Reports(ops),
             () = self.term.acknowledged.notified() => Event::Acknowledged,
+            () = self.term.demand_waits.notified() => Event::Tick,
             () = tokio::time::sleep(until_tick.to_std()) => Event::Tick,
         }
     }

@@ -17,7 +17,7 @@ use gantry_reconcile::{Target, WatchStatus, converged, demand_of_new_slot, remai
 use gantry_scheduler::{Headroom, NodeRemovalImpact, Request, SchedulerCache};
 use gantry_state::{Key, State};
 
-use super::{conditions, members, room};
+use super::{conditions, machines, members, room};
 use crate::context::lookup::{self, qualify};
 use crate::context::{Context, Cost};
 use crate::session::report;
@@ -139,6 +139,13 @@ fn explain_in(context: &Context, state: &State, request: &ExplainRequest) -> Res
     };
     if let Some(service) = service {
         conditions::add_for_service(&mut reply, state, service);
+        let is_target = |replica: &Replica| !matches!(target, Target::Replica(id) if id != replica.id);
+        if state
+            .replicas_of(service.id)
+            .any(|replica| replica.is_active() && replica.node.is_none() && is_target(replica))
+        {
+            reply.reasons.extend(machines::describe(context, service.id));
+        }
     }
     Ok(reply)
 }

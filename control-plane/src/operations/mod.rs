@@ -25,6 +25,7 @@ pub mod image_removal;
 pub mod image_transfer;
 pub mod lists;
 pub mod logs;
+pub mod machines;
 pub mod members;
 pub mod messages;
 pub mod nodes;

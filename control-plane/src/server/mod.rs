@@ -3,6 +3,7 @@
 mod clocks;
 mod collectors;
 mod leadership;
+mod machines;
 mod memory;
 mod notifier;
 
@@ -161,6 +162,7 @@ async fn serve(config: ServerConfig, keys: Keyring, shutdown: &CancellationToken
             receivers: Default::default(),
             comparisons: Default::default(),
             backup_schedule: Default::default(),
+            machine_pools: config.machine_pools.clone(),
             clock_history: Default::default(),
         })
     });

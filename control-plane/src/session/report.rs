@@ -3,13 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_leader::{MetricSample, Report, concealed_message, record_once, report};
+use gantry_model::demand::{DemandSample, UsageSample};
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::spec::Usage;
 use gantry_model::usage_report::{Supply, UsageReport};
-use gantry_model::{ApiError, ByteSize, MilliCpu, Name, NodeId, ObjectRef, ReplicaId, ServiceId};
+use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu, Name, NodeId, ObjectRef, ReplicaId, ServiceId};
+use gantry_proto::Convert;
 use gantry_proto::internal::{
-    Inventory, MetricsReport, NodeLoad, ReplicaUsage, ReplicaWarning, ServiceRequests, Statuses,
+    FrontendDemand, Inventory, MetricsReport, NodeLoad, ReplicaUsage, ReplicaWarning, Statuses,
 };
 use gantry_state::{NewEvent, Op, State};
 
@@ -148,13 +150,18 @@ pub fn measured(state: &State, node: NodeId, measured: &MetricsReport) -> Vec<Me
             cpu: MilliCpu(sum(&autoscale.cpu_containers, |sample| sample.cpu_milli)?),
             memory: ByteSize(sum(&autoscale.memory_containers, |sample| sample.memory_bytes)?),
         };
-        Some(MetricSample::Use(replica.id, usage))
+        let sample = UsageSample {
+            period: DurationMs(item.period_ms),
+            usage,
+            is_saturated: sum(&autoscale.cpu_containers, |sample| sample.is_saturated.into())? > 0,
+        };
+        Some(MetricSample::Use(replica.id, sample))
     };
-    let requests = |item: &ServiceRequests| {
-        Some(MetricSample::Requests {
-            service: state.service(ServiceId(item.service))?.id,
+    let demand = |item: &FrontendDemand| {
+        Some(MetricSample::Demand {
+            frontend: ServiceId(item.frontend),
             node,
-            rate_milli: item.rate_milli,
+            sample: DemandSample::from_proto(item.sample?).ok()?,
         })
     };
     let used = measured.items.iter().filter_map(used);
@@ -162,7 +169,7 @@ pub fn measured(state: &State, node: NodeId, measured: &MetricsReport) -> Vec<Me
         .load
         .as_ref()
         .map(|load| MetricSample::Load(node, usage_report(load)));
-    used.chain(measured.requests.iter().filter_map(requests))
+    used.chain(measured.demand.iter().filter_map(demand))
         .chain(load)
         .collect()
 }

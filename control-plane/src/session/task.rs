@@ -521,7 +521,7 @@ impl SessionTask {
             }
             Some(agent_message::Message::MetricsReport(measured)) => {
                 let peaks = measured.load.as_ref().map_or(0, |load| load.peaks.len());
-                let items = measured.items.len() + measured.requests.len() + peaks;
+                let items = measured.items.len() + measured.demand.len() + peaks;
                 if self.admit(ReportKind::Metrics, report::size(&measured, items)).is_ok() {
                     self.term.report_metrics(report::measured(&state, self.node, &measured));
                 }

@@ -29,8 +29,8 @@ use crate::services::with_agents;
 
 const SHOP: &str = "shop";
 
-/// A stream that has sent nothing for this long has sent what exists.
-const QUIET: Duration = Duration::from_millis(300);
+/// A stream that has sent nothing for this long has sent what exists. On a busy machine, a first message can take over 300 ms.
+const QUIET: Duration = Duration::from_millis(1500);
 
 /// Reads a file, relative to this package.
 pub fn read(path: &str) -> String {

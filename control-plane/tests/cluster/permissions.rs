@@ -468,6 +468,7 @@ fn administration(table: &mut Table) {
         "UpdateCluster ChangeServer CreateToken CreateRegistryToken",
         CLUSTER_ADMINS,
     );
+    table.add_empty("ListMachinePools", CLUSTER_VIEWERS);
     // The first field of each of these requests is a name.
     table.add(
         "GetVolumeMove",

@@ -72,6 +72,7 @@ impl Server {
             unlock_key_file: None,
             remote_upgrade: gantry_upgrade::RemoteUpgrade::Refused("runs in a test"),
             backups: None,
+            machine_pools: Vec::new(),
             snapshot_entries: None,
             force_new_cluster: false,
             console: &[],

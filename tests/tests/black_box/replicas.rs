@@ -1,4 +1,4 @@
-//! Auxiliary containers, request-based autoscaling, rebalancing to a returning node, and fencing of exclusive replicas.
+//! Auxiliary containers, rebalancing to a returning node, and fencing of exclusive replicas.
 
 use gantry_tests::{Cluster, ClusterSpec, CommandOutput, DEADLINE, Stopwatch, until, within};
 
@@ -30,34 +30,6 @@ fn apply(cluster: &Cluster, name: &str, services: &str) -> String {
 fn delete(cluster: &Cluster, name: &str) {
     let everything = ["delete", "-n", name, "--all", "--wait", "--timeout", "60s"];
     let _ = cluster.gantry(&everything).ok();
-}
-
-#[test]
-fn service_is_autoscaled_on_request_rate() {
-    let cluster = &start(2, LONG_LEASE_S);
-    let services = r#"services:
-  asked:
-    <<: *base
-    command: ["httpd", "-f", "-p", "80", "-h", "/www"]
-    x-gantry:
-      ingress: { host: asked.test, port: 80 }
-      autoscale: { min: 1, max: 2, requests_per_second: 2 }
-"#;
-    let _ = apply(cluster, "requests", services);
-    let requests = "for i in $(seq 40); do busybox wget -qO- --header 'Host: asked.test' http://10.77.0.3/; done 2>&1";
-    until("requests to one node scale the service", || {
-        let result = cluster.lab.exec("h1", &["sh", "-c", requests]);
-        match cluster.replicas("asked")?.len() {
-            2 => Ok(()),
-            _ => Err(result.out),
-        }
-    });
-    let why = cluster.gantry(&["explain", "asked"]).ok();
-    assert!(
-        why.contains("request rate is at") && why.contains("of the target, 2 per second"),
-        "{why}"
-    );
-    delete(cluster, "requests");
 }
 
 /// Starts a cluster that runs the service `web` with the init container `prepare` and the sidecar `helper`.

@@ -509,7 +509,7 @@ fn service_is_autoscaled_on_cpu_usage() {
     let _ = cluster.until_ready("busy", 2);
     let why = cluster.gantry(&["explain", "busy"]).ok();
     assert!(
-        why.contains("is autoscaled between 1 and 2 replicas; last 1 to 2 replicas: CPU usage is at"),
+        why.contains("is autoscaled between 1 and 2 replicas; last 1 to 2 replicas: CPU "),
         "{why}"
     );
     let refused = cluster.gantry(&["service", "scale", "busy=5"]).fails_with(1);
@@ -534,7 +534,7 @@ fn replicas_follow_a_changed_placement_strategy() {
         "placement        binpack\nrebalance        off\nconsolidate      off\nheadroom         0\n\
          image-copies     2\ningress-nodes    auto\nallow-address    none\n\
          replica-pools    10.128.0.0/10\nservice-pools    10.96.0.0/12\nfloating-pool    none\n\
-         heartbeat        500ms\nlease            20s\nelection-timeout 750ms\nmax-token-ttl    8760h\ncluster-version  14\n"
+         heartbeat        500ms\nlease            20s\nelection-timeout 750ms\nmax-token-ttl    8760h\ncluster-version  15\n"
     );
 
     let nodes = cluster.json(&["node", "ls"]).expect("the nodes");

@@ -56,6 +56,8 @@ fn ingress_report(report: gantry_ingress::Report) -> api::IngressReportReply {
         by_class: route.by_class.to_vec(),
         retries: route.retries,
         unserved: route.unserved,
+        abandoned: route.abandoned,
+        shed: route.shed,
         upgrades: route.upgrades,
         mean_us: route.mean_us,
         p50_us: route.p50_us,

@@ -63,8 +63,13 @@ pub(super) async fn all(service: &NodeService, sizes: bool) -> Result<Vec<Volume
     Ok(named.into_iter().map(volume).collect())
 }
 
-/// Fails if a container mounts the volume, or a replica that may still run.
+/// Fails if a container mounts the volume, a replica that may still run, or a service when it wakes up.
 fn check_unused(service: &NodeService, volume: &str) -> Result<(), ApiError> {
+    let view = service.shared.cluster_view.load();
+    if let Some(sleeper) = view.node.as_ref().and_then(|node| node.sleeping_volumes.get(volume)) {
+        let reason = format!("is mounted by service {sleeper} whenever that is awake");
+        return Err(ApiError::conflict(format!("volume {volume}"), reason).hint("stop the service, or delete it"));
+    }
     let mut users = volume_users::list(&service.shared, &service.engine)?;
     users.retain(|user| !user.is_terminated && user.mounts(volume));
     if users.is_empty() {

@@ -29,8 +29,9 @@ use crate::context::watch_engine::ResponseStream;
 use crate::context::{Context, Cost};
 use crate::membership::identities;
 use crate::operations::{
-    applications, deletion, events, exec, explain, image_removal, image_transfer, lists, logs, members, nodes, plan,
-    releases, services, settings, suspension, tags, tokens, volume_backups, volume_moves, volume_recovery, workloads,
+    applications, deletion, events, exec, explain, image_removal, image_transfer, lists, logs, machines, members,
+    nodes, plan, releases, services, settings, suspension, tags, tokens, volume_backups, volume_moves, volume_recovery,
+    workloads,
 };
 
 /// The cluster API of one server.
@@ -241,6 +242,13 @@ impl Cluster for ClusterService {
     async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> RpcResult<Empty> {
         let removed = nodes::remove(&self.context, request.get_ref()).await;
         respond(removed.map(|()| Empty {}))
+    }
+
+    async fn list_machine_pools(&self, request: Request<Empty>) -> RpcResult<api::ListMachinePoolsReply> {
+        respond(match is_forwarded(&request) {
+            false => machines::list_via_leader(&self.context).await,
+            true => machines::list(&self.context),
+        })
     }
 
     async fn move_volume(&self, request: Request<api::MoveVolumeRequest>) -> RpcResult<api::VolumeMoveReply> {

@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use arc_swap::ArcSwap;
 use gantry_leader::clocks::NodeClocks;
 use gantry_leader::dispatch::{Acknowledgements, Subscriptions};
+use gantry_leader::tasks::machines;
 use gantry_leader::{Leases, MetricSample, Session};
 use gantry_model::id_map::IdMap;
 use gantry_model::{ApiError, DurationMs, NodeId};
@@ -61,6 +62,8 @@ pub struct TermHandle {
     pub reports: mpsc::Sender<Vec<Op>>,
     /// Notified when an acknowledgement may unblock a drain.
     pub acknowledged: Notify,
+    /// Notified when a node reports that requests or connections wait for a replica.
+    pub demand_waits: Notify,
     /// Pending registrations of new nodes.
     pub registrations: RegistrationBatcher,
     /// Limits the rate of the reports of each node.
@@ -77,6 +80,8 @@ pub struct TermHandle {
     pub servers: watch::Sender<Vec<String>>,
     /// The addresses of the followers that did not respond at the last check. A change also notifies `servers`.
     pub unreachable: ArcSwap<Vec<String>>,
+    /// The explanations of the machine pools.
+    pub machines: ArcSwap<machines::Report>,
     leases: Mutex<Leases>,
     node_clocks: Mutex<NodeClocks>,
     sources: Mutex<IdMap<NodeId, IpAddr>>,
@@ -188,6 +193,7 @@ impl TermHandle {
             ended: CancellationToken::new(),
             reports,
             acknowledged: Notify::new(),
+            demand_waits: Notify::new(),
             registrations: RegistrationBatcher::default(),
             report_limiter: ReportLimiter::default(),
             encoding_cache: EncodingCache::default(),
@@ -196,6 +202,7 @@ impl TermHandle {
             session_lag: SessionRuntimeLag::default(),
             servers: watch::Sender::new(Vec::new()),
             unreachable: ArcSwap::default(),
+            machines: ArcSwap::default(),
             leases: Mutex::default(),
             node_clocks: Mutex::default(),
             sources: Mutex::default(),
@@ -324,6 +331,11 @@ impl TermHandle {
     /// Queues metrics reported by an agent.
     pub fn report_metrics(&self, samples: Vec<MetricSample>) {
         let mut waiting = self.report_metrics.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_awaited =
+            |sample: &MetricSample| matches!(sample, MetricSample::Demand { sample, .. } if sample.waiting() > 0);
+        if samples.iter().any(is_awaited) {
+            self.demand_waits.notify_one();
+        }
         waiting.extend(samples);
     }
 

@@ -21,6 +21,7 @@ use crate::leader_tasks::{
 use crate::recovery;
 use crate::registry::replicate_images;
 use crate::server::collectors::{collect_garbage, complete_deletions, complete_node_writes};
+use crate::server::machines::scale_machine_pools;
 
 /// Maximum time that sessions survive without a quorum. Another leader has usually been elected by then.
 const GRACE_MAX: DurationMs = DurationMs::secs(2);
@@ -176,6 +177,7 @@ fn start_term(context: &Arc<Context>, term: u64, mut warm_cache: WarmCache, awai
     handle.spawn(allocate_addresses(context.clone()));
     handle.spawn(back_up_volumes(context.clone()));
     handle.spawn(remove_volumes(context.clone()));
+    handle.spawn(scale_machine_pools(context.clone(), handle.clone()));
     handle.spawn(rotate_tunnel_keys(context.clone(), handle.clone()));
     handle.spawn(recovery::announce_to_absent(context.clone()));
     handle.spawn(replicate_images(context.clone(), term));

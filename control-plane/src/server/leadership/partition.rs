@@ -118,6 +118,7 @@ impl Server {
             receivers: Default::default(),
             comparisons: Default::default(),
             backup_schedule: Default::default(),
+            machine_pools: Vec::new(),
             clock_history: Default::default(),
             listen_port: 0,
             server: id,

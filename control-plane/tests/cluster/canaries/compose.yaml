@@ -50,6 +50,7 @@ x-omitted:
     runtime scale shm_size size sleep soft standby start start_interval start_period starting_deadline stateful status
     stdin_open stop_grace_period stop_signal storage_opt strategy strip subnet succeeded success_threshold suspend tcp
     timeout ttl tty uid ulimits update_config use_api_socket userns_mode uts verify weekly window yearly
+    max_concurrency queue scale_down_after sleep_after
   names of other objects: >-
     backends ca certificate depends_on from gang ipc links mirror network_mode pid policy volumes_from
   read only by the client or the builder, or merged into other keys: >-

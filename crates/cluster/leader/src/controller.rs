@@ -7,10 +7,10 @@
 //!
 //! **Invariant:** nothing here outlives the term, and all essential state is stored.
 
+mod adjustments;
 mod fast_path;
 mod gangs;
 mod live_acks;
-mod metrics;
 mod op_effects;
 mod preparation;
 mod quarantine;
@@ -44,6 +44,7 @@ use crate::moves::Mover;
 use crate::tasks::autoscale::Autoscaler;
 use crate::tasks::rebalance::Rebalancer;
 use crate::tasks::resize::Resizer;
+use crate::tasks::sleep::Sleeper;
 use crate::tasks::usage::UsageTracker;
 use crate::watchers::Watchers;
 
@@ -88,6 +89,7 @@ pub struct Controller {
     cache: SchedulerCache,
     work: Work,
     autoscaler: Autoscaler,
+    sleeper: Sleeper,
     rebalancer: Rebalancer,
     resizer: Resizer,
     usage: UsageTracker,
@@ -169,6 +171,7 @@ impl Controller {
         autoscaler.resync(&state);
         Self {
             autoscaler,
+            sleeper: Sleeper::begin(&state),
             rebalancer: Rebalancer::begin(&state),
             resizer: Resizer::begin(&state),
             usage: UsageTracker::default(),
@@ -237,6 +240,7 @@ impl Controller {
         self.cache.follow(&state, changes);
         for change in changes {
             self.autoscaler.on_change(change);
+            self.sleeper.on_change(&state, change);
             self.rebalancer.on_change(change);
             self.resizer.on_change(&state, change);
             self.mover.on_change(change);
@@ -258,6 +262,7 @@ impl Controller {
         self.cache = SchedulerCache::from_state(&state);
         self.work = Work::everything(&state);
         self.autoscaler.resync(&state);
+        self.sleeper = Sleeper::begin(&state);
         self.rebalancer.resync(&state);
         self.resizer = Resizer::begin(&state);
         self.mover = Mover::begin(&state);
@@ -354,7 +359,7 @@ impl Controller {
         if may_decide && transaction.ops.is_empty() {
             // Adjustments go first. Their consequences are reconciled in the next pass.
             let mut bytes = 0;
-            for (unchanged, ops) in contain(|| self.adjust(clocks)).unwrap_or_default() {
+            for (unchanged, ops) in contain(|| self.adjust(clocks, volatile)).unwrap_or_default() {
                 bytes += ops.iter().map(estimated_size).sum::<usize>();
                 if bytes > ADJUSTMENT_BYTES_MAX && !transaction.ops.is_empty() {
                     break;
@@ -465,29 +470,6 @@ impl Controller {
             transaction.ops.extend(step.ops);
             self.has_moved = true;
         }
-    }
-
-    /// Runs the autoscaler, the rebalancer or the resizer. Returns their operations, each with a precondition on its object.
-    fn adjust(&mut self, clocks: Clocks) -> Vec<(Precondition, Vec<Op>)> {
-        let resizes = self.resizer.decide(&self.state, &self.cache, clocks.now);
-        if !resizes.is_empty() {
-            return resizes;
-        }
-        if let Some(relief) = self.usage.relief.decide(&self.state, &mut self.cache, clocks) {
-            return vec![relief];
-        }
-        if self.autoscaler.is_due(clocks.monotonic) {
-            return self.autoscaler.decide(&self.state, clocks);
-        }
-        if self.rebalancer.is_due(clocks.monotonic) {
-            let relief = &self.usage.relief;
-            let admits = |service, node| relief.admits(&self.state, service, node, clocks.monotonic);
-            let has_memory = |service, node| relief.admits_memory(&self.state, service, node, clocks.monotonic);
-            return self
-                .rebalancer
-                .decide(&self.state, &mut self.cache, clocks, (&admits, &has_memory));
-        }
-        Vec::new()
     }
 
     /// Queues an event for each node or image that the scheduler omits. A service gets its event when it is quarantined.

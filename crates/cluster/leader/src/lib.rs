@@ -5,7 +5,7 @@
 //! | `admission` | turns API requests into transactions |
 //! | `advice` | recommends reservations from usage |
 //! | `controller` | reconciles the stored state, one transaction at a time |
-//! | `tasks` | autoscaling, rebalancing, image pulls, ACME certificates, garbage collection and the rotation of tunnel keys |
+//! | `tasks` | autoscaling, rebalancing, machine pools, image pulls, ACME certificates, garbage collection and the rotation of tunnel keys |
 //! | `volumes`, `moves` | back up, delete, move and restore volumes, and keep their standby copies |
 //! | `nodes`, `session` | node liveness, registration and status reports |
 //! | `dispatch` | computes node assignments and tracks acknowledgements |

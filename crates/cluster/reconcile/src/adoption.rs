@@ -199,6 +199,7 @@ fn released_spec(spec: &ServiceSpec, slot: Slot) -> ServiceSpec {
         ingress: Vec::new(),
         depends_on: Default::default(),
         autoscale: None,
+        demand: Default::default(),
         ..spec.clone()
     };
     spec.labels.remove(LABEL_FOREIGN);

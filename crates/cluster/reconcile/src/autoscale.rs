@@ -1,4 +1,4 @@
-//! Computes a service's replica count from metrics and schedules, with the semantics of Kubernetes'
+//! Computes a service's replica count from usage and schedules, with the semantics of Kubernetes'
 //! `horizontal-pod-autoscaler`: the ratio of usage to target across serving replicas, a 10% tolerance, immediate
 //! scale-up by at most 100% or four replicas per 15 s, and scale-down only to the highest recommendation of the last 5
 //! minutes. A spec with a `behavior` has its own pace instead; see `scaling_behavior`.
@@ -6,7 +6,7 @@
 //! **Invariant:** missing metrics never cause scaling: a replica without metrics counts as idle when scaling up, and as
 //! on target when scaling down.
 //! **Invariant:** a new leader's only recommendation is the current count, so it does not scale down within the window.
-//! Out of scope: collecting and expiring metrics (`leader`).
+//! Out of scope: collecting and expiring metrics (`leader`), and the default algorithm of Compose services (`demand_scaler`).
 
 use gantry_model::object::{Replica, Service};
 use gantry_model::spec::{Autoscale, CronSpec, Mode, ScaleTarget, ScalingBehavior, Usage};
@@ -34,15 +34,6 @@ pub struct ScaleClocks {
     pub monotonic: DurationMs,
 }
 
-/// A service's load metrics.
-#[derive(Clone, Copy)]
-pub struct Load<'a> {
-    /// Returns a replica's resource usage.
-    pub usage: &'a dyn Fn(ReplicaId) -> Option<Usage>,
-    /// Request rate across all nodes, in thousandths of a request per second. A node without a report counts as zero.
-    pub requests_milli: u64,
-}
-
 /// A decision to change the replica count.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Scaling {
@@ -61,52 +52,32 @@ pub struct ScaleHistory {
 }
 
 /// A recommended replica count with its reason.
-struct Recommendation {
-    replicas: u32,
-    reason: String,
+pub(crate) struct Recommendation {
+    pub(crate) replicas: u32,
+    pub(crate) reason: String,
 }
 
 impl ScaleHistory {
-    /// Returns a new replica count for the service, if it should change.
-    pub fn step(&mut self, state: &State, service: &Service, load: Load<'_>, clocks: ScaleClocks) -> Option<Scaling> {
+    /// Returns a new replica count for the service, if it should change. `usage` returns the recent usage of a replica.
+    pub fn step(
+        &mut self,
+        state: &State,
+        service: &Service,
+        usage: &dyn Fn(ReplicaId) -> Option<Usage>,
+        clocks: ScaleClocks,
+    ) -> Option<Scaling> {
         let autoscale = service.spec.autoscale.as_ref()?;
         let Mode::Replicated { replicas: current } = service.spec.mode else {
             return None;
         };
-        let (min, max, since) = bounds(autoscale, clocks.now);
-        let recommendation = if autoscale.uses_metrics() {
-            let mut recommendation = by_load(state, service, autoscale, current, load);
-            let behavior = autoscale.behavior.as_ref();
+        let mut recommendation = by_usage(state, service, autoscale, current, usage);
+        let behavior = autoscale.behavior.as_ref().filter(|_| autoscale.uses_metrics());
+        if autoscale.uses_metrics() {
             recommendation.replicas = self.pace(behavior, current, recommendation.replicas, clocks.monotonic);
-            recommendation
-        } else {
-            Recommendation {
-                replicas: min,
-                reason: String::new(),
-            }
-        };
-        let within = recommendation.replicas.clamp(min, max.max(min));
-        if within == current {
-            return None;
         }
-        let has_behavior = autoscale.behavior.is_some() && autoscale.uses_metrics();
-        self.record(has_behavior, current, within, clocks.monotonic);
-        let reason = match (
-            within == recommendation.replicas && autoscale.uses_metrics(),
-            within == min,
-        ) {
-            (true, _) => recommendation.reason,
-            (false, true) => format!("at least {min}{since}"),
-            // Report the metric that requires more than the maximum.
-            (false, false) if autoscale.uses_metrics() && within > current => {
-                format!("{}, at most {max}{since}", recommendation.reason)
-            }
-            (false, false) => format!("at most {max}{since}"),
-        };
-        Some(Scaling {
-            replicas: within,
-            reason,
-        })
+        let scaling = within_bounds(autoscale, current, recommendation, clocks.now)?;
+        self.record(behavior.is_some(), current, scaling.replicas, clocks.monotonic);
+        Some(scaling)
     }
 
     /// Records that the count has changed.
@@ -146,8 +117,32 @@ impl ScaleHistory {
     }
 }
 
+/// Limits a recommendation to the current bounds. Returns `None` if the count stays.
+pub(crate) fn within_bounds(
+    autoscale: &Autoscale,
+    current: u32,
+    recommendation: Recommendation,
+    now: Timestamp,
+) -> Option<Scaling> {
+    let (min, max, since) = bounds(autoscale, now);
+    let replicas = recommendation.replicas.clamp(min, max.max(min));
+    if replicas == current {
+        return None;
+    }
+    let reason = if replicas == recommendation.replicas && autoscale.uses_metrics() {
+        recommendation.reason
+    } else if replicas == min {
+        format!("at least {min}{since}")
+    } else if autoscale.uses_metrics() && replicas > current {
+        format!("{}, at most {max}{since}", recommendation.reason)
+    } else {
+        format!("at most {max}{since}")
+    };
+    Some(Scaling { replicas, reason })
+}
+
 /// Returns the current bounds and a human-readable note on the schedule that set them.
-fn bounds(autoscale: &Autoscale, now: Timestamp) -> (u32, u32, String) {
+pub(crate) fn bounds(autoscale: &Autoscale, now: Timestamp) -> (u32, u32, String) {
     let since = |bounds: &gantry_model::spec::ScheduledBounds| {
         let mut cron = CronSpec::with_defaults(bounds.from.clone());
         cron.time_zone.clone_from(&bounds.time_zone);
@@ -163,43 +158,41 @@ fn bounds(autoscale: &Autoscale, now: Timestamp) -> (u32, u32, String) {
     }
 }
 
-/// Returns the highest recommendation of all targets. A target without metrics recommends the current count.
-fn by_load(state: &State, service: &Service, autoscale: &Autoscale, current: u32, load: Load<'_>) -> Recommendation {
-    let usage = load.usage;
+/// Returns a target in the unit of the reservation.
+pub(crate) fn amount_of<T>(target: ScaleTarget<T>, reservation: u64, amount: fn(T) -> u64) -> u64 {
+    match target {
+        ScaleTarget::Percent(percent) => reservation.saturating_mul(percent.into()) / 100,
+        ScaleTarget::Each(each) => amount(each),
+    }
+}
+
+/// Returns the highest recommendation of all targets, or 0 without any. A target without metrics recommends the current count.
+fn by_usage(
+    state: &State,
+    service: &Service,
+    autoscale: &Autoscale,
+    current: u32,
+    usage: &dyn Fn(ReplicaId) -> Option<Usage>,
+) -> Recommendation {
     let reserved = &service.spec.template.first().resources;
-    let amount = |target: (u64, u64)| target.0.saturating_mul(target.1) / 100;
     let cpu = autoscale.cpu.map(|target| {
-        let each = match target {
-            ScaleTarget::Percent(percent) => amount((reserved.cpu_reservation.0, percent.into())),
-            ScaleTarget::Each(cpu) => cpu.0,
-        };
-        ("CPU usage", target.to_string(), each)
+        let each = amount_of(target, reserved.cpu_reservation.0, |cpu| cpu.0);
+        let count = desired(state, service, current, each, &|id| Some(usage(id)?.cpu.0));
+        ("CPU usage", target.to_string(), count)
     });
     let memory = autoscale.memory.map(|target| {
-        let each = match target {
-            ScaleTarget::Percent(percent) => amount((reserved.memory_reservation.0, percent.into())),
-            ScaleTarget::Each(memory) => memory.0,
-        };
-        ("memory", target.to_string(), each)
-    });
-    let used =
-        |is_cpu: bool| move |id: ReplicaId| usage(id).map(|usage| if is_cpu { usage.cpu.0 } else { usage.memory.0 });
-    let by_cpu = used(true);
-    let by_memory = used(false);
-    let cpu = cpu.map(|(what, text, each)| (what, text, desired(state, service, current, each, &by_cpu)));
-    let memory = memory.map(|(what, text, each)| (what, text, desired(state, service, current, each, &by_memory)));
-    let requests = autoscale.requests_per_second.map(|each| {
-        let recommendation = by_requests(load.requests_milli, current, each);
-        ("request rate", format!("{each} per second"), Some(recommendation))
+        let each = amount_of(target, reserved.memory_reservation.0, |memory| memory.0);
+        let count = desired(state, service, current, each, &|id| Some(usage(id)?.memory.0));
+        ("memory", target.to_string(), count)
     });
     let mut best = Recommendation {
         replicas: 0,
         reason: String::new(),
     };
-    for (what, target, recommendation) in [cpu, memory, requests].into_iter().flatten() {
-        let (replicas, percent) = recommendation.map_or((current, 100), |recommendation| recommendation);
-        // With zero replicas there is no usage, so only the request rate could scale the service up again.
-        let replicas = replicas.max(autoscale.requests_per_second.is_none().into());
+    for (what, target, count) in [cpu, memory].into_iter().flatten() {
+        let (replicas, percent) = count.unwrap_or((current, 100));
+        // With zero replicas there is no usage that could scale the service up again.
+        let replicas = replicas.max(1);
         if replicas >= best.replicas {
             best = Recommendation {
                 replicas,
@@ -208,17 +201,6 @@ fn by_load(state: &State, service: &Service, autoscale: &Autoscale, current: u32
         }
     }
     best
-}
-
-/// Returns the replica count for a request rate, and the per-replica rate as a percentage of the target.
-fn by_requests(requests_milli: u64, current: u32, each: u32) -> (u32, u64) {
-    let target_milli = u64::from(each.max(1)) * 1000;
-    let permille = requests_milli.saturating_mul(1000) / (target_milli * u64::from(current.max(1)));
-    if current > 0 && permille.abs_diff(1000) <= SCALE_TOLERANCE_PERMILLE {
-        return (current, permille / 10);
-    }
-    let recommended = requests_milli.div_ceil(target_milli);
-    (u32::try_from(recommended).unwrap_or(u32::MAX), permille / 10)
 }
 
 /// Returns the replica count for one target and the usage as a percentage of it, or `None` without metrics.

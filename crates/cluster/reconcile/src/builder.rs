@@ -28,7 +28,7 @@ use crate::plan::{HISTORY_PER_SLOT, ServicePlan, View};
 use crate::resource_quotas::{Allowance, Refusal, check_required, lock_quota};
 use crate::revisions::{LABEL_FOREIGN, runnable_revisions};
 use crate::{
-    copies, depends, exclusive, pod_claims, predecessor, scheduling_gates, strategy, volumes, writable_layers,
+    copies, depends, exclusive, pod_claims, predecessor, scheduling_gates, sleep, strategy, volumes, writable_layers,
 };
 
 /// Interval between checks of a disputed volume. A report of any node may end the dispute.
@@ -60,6 +60,8 @@ pub(crate) struct PlanBuilder<'a> {
     pub(crate) gate: Option<Arc<Explanation>>,
     /// The gate is closed and no revision has started yet, so it blocks all revisions.
     pub(crate) gates_all: bool,
+    /// The gate is closed until the revision that went to sleep serves again.
+    pub(crate) is_waking: bool,
     /// The modified service record, if any.
     changed: Option<Service>,
     /// The status of the service's disruption budget for an update, if it has one.
@@ -103,8 +105,11 @@ impl<'a> PlanBuilder<'a> {
             .iter()
             .filter(|replica| is_rolling && replica.is_active() && replica.node.is_some());
         let dispute = running.find_map(|replica| copies::hold(view.state, replica));
-        let wake_at = dispute.as_ref().map(|_| view.now.after(DISPUTE_POLL_INTERVAL));
-        let gate = depends::gate(view.state, service).or(dispute).map(Arc::new);
+        let disputed = dispute.map(|why| (why, view.now.after(DISPUTE_POLL_INTERVAL)));
+        let waking = sleep::wake_up_gate(service, by_slot.all(), view.now);
+        let is_waking = waking.is_some();
+        let (delay, wake_at) = disputed.or(waking).unzip();
+        let gate = depends::gate(view.state, service).or(delay).map(Arc::new);
         Self {
             isolation: view.state.isolation(&service.namespace),
             view,
@@ -112,6 +117,7 @@ impl<'a> PlanBuilder<'a> {
             by_slot,
             gates_all: gate.is_some() && !depends::has_run(view.state, service.id),
             gate,
+            is_waking,
             changed: None,
             budget: Budget::for_update(view.state, service),
             eviction_budget: OnceCell::new(),

@@ -189,7 +189,7 @@ fn rollback_gate(state: &State, service: &Service, rollback: &Rollout) -> Option
     undone::gate(state, service).or_else(|| explain_unmet(&check, is_awaited))
 }
 
-/// Returns what keeps a service that was stopped from starting again, if anything.
+/// Returns what keeps a service that was stopped or asleep from starting again, if anything.
 pub(crate) fn start_gate(state: &State, service: &Service) -> Option<Explanation> {
     let check = Check {
         state,
@@ -197,7 +197,17 @@ pub(crate) fn start_gate(state: &State, service: &Service) -> Option<Explanation
         is_update: true,
         is_resumed: true,
     };
-    gate(state, service).or_else(|| explain_unmet(&check, |_, _| true))
+    if !crate::waking::is_waking(state, service) {
+        return gate(state, service).or_else(|| explain_unmet(&check, |_, _| true));
+    }
+    // Had it stayed awake, neither a new revision nor a failed dependency would have stopped it. It waits only for those that are starting.
+    let is_starting = |name: &Name, dependency: &Dependency| {
+        dependency.condition != DependencyCondition::CompletedSuccessfully
+            && check
+                .unmet(name, dependency)
+                .is_some_and(|unmet| unmet.blocker == Blocker::Pending)
+    };
+    explain_unmet(&check, is_starting)
 }
 
 fn explain_unmet(check: &Check<'_>, is_awaited: impl Fn(&Name, &Dependency) -> bool) -> Option<Explanation> {
@@ -286,7 +296,7 @@ impl Check<'_> {
         match other.suspension {
             // Like one that is scaled to zero.
             Some(Suspension::Stopped) => return None,
-            Some(Suspension::Starting) => {
+            Some(Suspension::Starting | Suspension::Idle | Suspension::Asleep) => {
                 return Some(Unmet {
                     blocker: Blocker::Pending,
                     reason: format!("{name} to start"),

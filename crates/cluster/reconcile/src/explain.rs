@@ -102,6 +102,15 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
         diagnosis.hint = hint!("start it with {}", Remedy::StartService(remedies::target(service)));
         return diagnosis;
     }
+    if service.is_asleep() && !service.deleting {
+        diagnosis.reasons.extend(scaling(state, service));
+        diagnosis.hint = hint!(
+            "to wake it now, run {}",
+            Remedy::StartService(remedies::target(service))
+        );
+        return diagnosis;
+    }
+    diagnosis.reasons.extend(crate::sleep::describe(state, service));
     match stored_failure(state, service) {
         Some(failure) if failure.contains(&diagnosis.summary) => diagnosis.summary = failure.to_string(),
         Some(failure) if !diagnosis.summary.contains(failure) => diagnosis.reasons.push(format!("failed: {failure}")),

@@ -35,6 +35,7 @@ mod cron;
 mod deadlines;
 mod degraded;
 mod delete;
+mod demand_scaler;
 mod depends;
 mod desired;
 mod drain;
@@ -59,6 +60,7 @@ mod job_end;
 mod job_results;
 mod job_slot;
 mod joins;
+mod load_series;
 mod move_error;
 mod move_group;
 pub mod moves;
@@ -90,6 +92,7 @@ mod rollout;
 mod scaling_behavior;
 mod scheduling_gates;
 mod service;
+mod sleep;
 mod slot;
 mod stage;
 mod stateful;
@@ -102,13 +105,14 @@ mod undone;
 mod unhealthy;
 mod verdict;
 mod volumes;
+mod waking;
 mod window;
 mod writable_layers;
 
 pub use adoption::{adopters, outlives_service, release, release_obstacle, selects_replica, transfer};
 pub use autoscale::{
-    Load, SCALE_DOWN_WINDOW, SCALE_TOLERANCE_PERMILLE, SCALE_UP_MAX, SCALE_UP_PERIOD, ScaleClocks, ScaleHistory,
-    Scaling, count_for_average, is_within_tolerance,
+    SCALE_DOWN_WINDOW, SCALE_TOLERANCE_PERMILLE, SCALE_UP_MAX, SCALE_UP_PERIOD, ScaleClocks, ScaleHistory, Scaling,
+    count_for_average, is_within_tolerance,
 };
 pub use backoff::{BACKOFF_FIRST, BACKOFF_MAX};
 pub use blocker::blocked;
@@ -119,6 +123,7 @@ pub use cron::{CronRun, cron_run, run_name};
 pub use deadlines::crashing_replica;
 pub use degraded::port_conflicts;
 pub use delete::deletion_blocker;
+pub use demand_scaler::{DemandScaler, SCALE_DOWN_AFTER, SILENT_NODE_WAIT, is_silent};
 pub use depends::{dependants, dependencies, is_migration};
 pub use drain_failure::drain_failure;
 pub use evacuate::{RemainingReplica, remaining};
@@ -137,16 +142,18 @@ pub use peak_usage::{live_specs, replicas_max};
 pub use plan::{Acks, HISTORY_PER_SLOT, NoAcks, ServicePlan, View, WatchStatus};
 pub use quota_usage::quota_usage;
 pub use resource_quotas::{
-    Refusal, check_account, check_countable, check_demand, check_stopping, is_limit, is_quota, limit_ranges,
-    lock_quota, quota_room, resource_quotas, starts_replicas,
+    Refusal, check_account, check_countable, check_demand, check_gang_room, check_stopping, is_limit, is_quota,
+    limit_ranges, lock_quota, quota_room, resource_quotas, starts_replicas,
 };
 pub use retry::{Retry, completed, retry};
 pub use revisions::runnable_revisions;
 pub use rollback::{rollback_to, rollback_warning};
 pub use service::{reconcile, request_for};
+pub use sleep::{reason_to_be_awake, scheduled_awake};
 pub use status::{Assessment, assess};
 pub use strategy::available_at;
 pub use undone::is_executing;
 pub use unhealthy::is_kept_unhealthy;
 pub use volumes::{check_volumes, demand_of_new_slot, unconfirmed_volumes};
+pub use waking::is_waking;
 pub use writable_layers::{ANNOTATION_REMOVED, keeps_writable_layers};

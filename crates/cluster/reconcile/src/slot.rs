@@ -57,6 +57,7 @@ pub(crate) fn reconcile_slot(builder: &mut PlanBuilder<'_>, slot: Slot, goal: Go
     if builder.is_exclusive() && !fence::is_clear(builder, replicas) {
         return;
     }
+    relocate::clear_cancelled(builder, replicas);
     if relocate::cancel_failed(builder, replicas, goal) {
         return;
     }
@@ -186,7 +187,8 @@ fn hand_over(builder: &mut PlanBuilder<'_>, survivor: &Replica, current: &[&Repl
     let blocks_successor = !side_by_side && must_go_first;
     for old_replica in outgoing {
         let is_needed = survivor.node.is_some() && is_needed_blue(builder, old_replica.replica, survivor.revision);
-        let free = taken_over || !(old_replica.replica.is_endpoint() || is_needed);
+        let may_recover = !old_replica.stale && relocate::awaits_successor(builder, old_replica.replica);
+        let free = taken_over || !(old_replica.replica.is_endpoint() || is_needed || may_recover);
         let blocks = (blocks_successor && builder.would_free_node(old_replica.replica, survivor.revision))
             || (!side_by_side && old_replica.stale && needs_its_capacity(builder, old_replica.replica, survivor));
         if free || (blocks && may_stop_first(builder, old_replica.replica, old_replica.disruption())) {

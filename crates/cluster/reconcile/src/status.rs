@@ -176,6 +176,9 @@ impl Assessor<'_> {
     fn summary(&self, verdict: &Verdict) -> String {
         let state = self.state;
         let service = self.service;
+        if let Verdict::Converged(ConditionReason::Asleep, message) = verdict {
+            return message.clone();
+        }
         let mut text = self.tally.describe(service);
         let is_active = service.suspension.is_none();
         if let Some(rollout) = service
@@ -235,6 +238,7 @@ impl Assessor<'_> {
     fn conditions(&self, verdict: &Verdict) -> Vec<ServiceCondition> {
         let is_available = self.tally.is_available();
         let availability = match is_available {
+            true if self.service.is_asleep() => ConditionReason::Asleep,
             true => ConditionReason::ReplicasReady,
             false => ConditionReason::ReplicasPending,
         };

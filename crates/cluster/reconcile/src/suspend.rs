@@ -1,11 +1,11 @@
-//! Stops a service without deleting it, and starts it again, in the order of `depends_on`.
+//! Stops a service without deleting it, for a user or for sleep, and starts it again, in the order of `depends_on`.
 //!
 //! **Invariant:** a suspended service keeps its slots, so the records, logs and volumes of its replicas remain.
 //! **Invariant:** no replica of a suspended service is created or placed, and its rollout does not advance.
 
 use gantry_model::DurationMs;
 use gantry_model::event::EventKind;
-use gantry_model::object::Suspension;
+use gantry_model::object::{StopCause, StopReason, Suspension};
 
 use crate::builder::{Disposition, PlanBuilder};
 use crate::plan::DesiredSlots;
@@ -34,7 +34,12 @@ pub(crate) fn advance(builder: &mut PlanBuilder<'_>, suspension: Suspension) {
             builder.edit_service().suspension = None;
             builder.requeue_at(now);
         }
-        Suspension::Starting => {}
+        Suspension::Asleep => {
+            for replica in builder.replicas().filter(|replica| replica.is_active()) {
+                builder.retire(replica, StopReason::new(StopCause::Asleep, "asleep"), Disposition::Stop);
+            }
+        }
+        Suspension::Starting | Suspension::Idle => {}
     }
 }
 

@@ -84,7 +84,9 @@ impl<'a> Tally<'a> {
         let filled_current = slots_with(&|replica| is_current(replica) && fills(replica));
         let finished =
             slots_with(&|replica| is_current(replica) && (fills(replica) || tally.has_completed(service, replica)));
-        tally.counts.desired = count(wanted.slots.len());
+        // No replica is missing from a sleeping service, so that nothing alarms.
+        let is_asleep = service.suspension == Some(gantry_model::object::Suspension::Asleep);
+        tally.counts.desired = if is_asleep { 0 } else { count(wanted.slots.len()) };
         tally.stopped = count(service.metadata.stopped_slots.len());
         Self {
             replicas,

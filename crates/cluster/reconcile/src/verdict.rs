@@ -12,7 +12,7 @@ use crate::names::{display_name, not_serving_reason};
 use crate::retry::job_failure;
 use crate::tally::Tally;
 use crate::unhealthy::is_kept_unhealthy;
-use crate::{depends, preparation_status, strategy};
+use crate::{depends, preparation_status, sleep, strategy};
 
 /// Consecutive rejections after which a slot counts as failed. The backoff reaches the third attempt after 15 s.
 const REJECTIONS_MAX: usize = 3;
@@ -83,8 +83,14 @@ pub(crate) fn verdict(state: &State, service: &Service, tally: &Tally<'_>) -> Ve
     }
 }
 
-/// Returns the verdict of a service that is stopped or waits to start again.
+/// Returns the verdict of a service that is stopped or asleep, or waits to start again.
 pub(crate) fn suspended(state: &State, service: &Service) -> Option<Verdict> {
+    if service.is_asleep() {
+        return Some(match service.rollout.as_deref().is_some_and(Rollout::is_open) {
+            true => Verdict::Progressing(ConditionReason::RollingOut, "waking up".to_string()),
+            false => Verdict::Converged(ConditionReason::Asleep, sleep::ASLEEP.to_string()),
+        });
+    }
     if service.suspension? == Suspension::Starting {
         let gate = depends::start_gate(state, service).unwrap_or_default();
         return Some(match gate.blocker() {

@@ -51,6 +51,11 @@ pub(crate) fn goals(builder: &mut PlanBuilder<'_>, slots: &[Slot]) -> Option<Vec
     let limits = service.spec.update.limits()?;
     requeue_when_available(builder);
     let stored = service.rollout.as_deref().filter(|rollout| rollout.is_running())?;
+    if builder.is_waking {
+        return Some(Vec::from_iter(
+            slots.iter().map(|slot| (*slot, rollout::keep(builder, *slot, stored))),
+        ));
+    }
     let mut states: Vec<SlotState> = slots.iter().map(|slot| state_of(builder, *slot, stored)).collect();
     let may_recreate = limits.replacement == Replacement::Recreate && limits.partition == 0 && builder.gate.is_none();
     if may_recreate && !builder.unprepared.is_empty() {

@@ -50,7 +50,8 @@ pub fn keeps_writable_layers(state: &State, replica: &Replica) -> bool {
     let reason = &replica.desired_reason;
     let is_continued = |service: &Service| {
         let is_restarted = reason.is(StopCause::Replaced) && is_restart(service, replica, service.revision);
-        (reason.is(StopCause::Other) || is_restarted) && service.spec.lasting_layers().next().is_some()
+        let is_stopped = reason.is(StopCause::Other) || reason.is(StopCause::Asleep);
+        (is_stopped || is_restarted) && service.spec.lasting_layers().next().is_some()
     };
     replica.desired == Desired::Stop && state.service(replica.service).is_some_and(is_continued)
 }
@@ -63,8 +64,10 @@ fn is_restart(service: &Service, earlier: &Replica, revision: u32) -> bool {
 /// Whether the replica has not been deleted, scaled in or moved.
 fn was_only_stopped(replica: &Replica) -> bool {
     let cause = replica.desired_reason.cause();
-    matches!(cause, None | Some(StopCause::Other | StopCause::Replaced))
-        && replica.desired < Desired::Remove
+    matches!(
+        cause,
+        None | Some(StopCause::Other | StopCause::Asleep | StopCause::Replaced)
+    ) && replica.desired < Desired::Remove
         && !replica.is_disrupted()
         && !replica.metadata().annotations.set.contains_key(ANNOTATION_REMOVED)
 }

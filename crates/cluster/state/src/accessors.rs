@@ -7,8 +7,8 @@ use gantry_model::event::Event;
 use gantry_model::net::Ipv4Net;
 use gantry_model::notification::NotificationChannel;
 use gantry_model::object::{
-    ClusterRecord, DataRecord, IdentityRecord, ImageRecord, Node, Recovery, RecoveryHold, Replica, RevisionRecord,
-    Service, ServiceStatus, TagRecord, TokenRecord, UsageEstimate,
+    ClusterRecord, DataRecord, IdentityRecord, ImageRecord, Machine, Node, Recovery, RecoveryHold, Replica,
+    RevisionRecord, Service, ServiceStatus, TagRecord, TokenRecord, UsageEstimate,
 };
 use gantry_model::spec::DataKind;
 use gantry_model::version::ClusterVersion;
@@ -94,6 +94,14 @@ impl State {
     getter! {
         /// A node.
         node, Key::Node(id), Node, Node, (id: NodeId)
+    }
+    getter! {
+        /// A machine of a pool, by the ID of its node.
+        machine, Key::Machine(id), Machine, Machine, (id: NodeId)
+    }
+    lister! {
+        /// The machines of all pools in order of id, including those that were deleted recently.
+        machines, Machine, Machine
     }
     getter! {
         /// A service.

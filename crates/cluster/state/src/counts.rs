@@ -86,6 +86,7 @@ impl ClusterCounts {
             | Object::Tag(_)
             | Object::Status(_)
             | Object::UsageEstimate(_)
+            | Object::Machine(_)
             | Object::Identity(_)
             | Object::Channel(_)
             | Object::Resource(_)

@@ -90,6 +90,7 @@ fn edit_times(object: &mut Object, edit: &mut Edit<'_>) {
             edit_all(&mut cluster.last_backup_at, edit);
         }
         Object::Node(node) => edit_node(node, edit),
+        Object::Machine(machine) => edit_all([&mut machine.since], edit),
         Object::Service(service) => edit_service(service, edit),
         Object::Replica(replica) => edit_replica(replica, edit),
         Object::Status(status) => edit_all(status.conditions.iter_mut().map(|condition| &mut condition.since), edit),

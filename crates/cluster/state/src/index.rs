@@ -194,6 +194,7 @@ impl Indexes {
             | Object::Tag(_)
             | Object::Status(_)
             | Object::UsageEstimate(_)
+            | Object::Machine(_)
             | Object::Identity(_)
             | Object::Channel(_)
             | Object::Token(_)

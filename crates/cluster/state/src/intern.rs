@@ -87,6 +87,7 @@ impl State {
             | Object::Tag(_)
             | Object::Status(_)
             | Object::UsageEstimate(_)
+            | Object::Machine(_)
             | Object::Identity(_)
             | Object::Channel(_)
             | Object::Token(_)

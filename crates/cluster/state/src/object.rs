@@ -5,9 +5,9 @@ use std::ops::RangeInclusive;
 
 use gantry_model::notification::NotificationChannel;
 use gantry_model::object::{
-    BackupSeries, ClusterRecord, DataRecord, IdentityRecord, ImageRecord, Node, RegistryToken, Release, Replica,
-    RepositoryManifest, RevisionRecord, Service, ServiceStatus, TagRecord, TokenRecord, UploadedBlob, UsageEstimate,
-    VolumeRecord,
+    BackupSeries, ClusterRecord, DataRecord, IdentityRecord, ImageRecord, Machine, Node, RegistryToken, Release,
+    Replica, RepositoryManifest, RevisionRecord, Service, ServiceStatus, TagRecord, TokenRecord, UploadedBlob,
+    UsageEstimate, VolumeRecord,
 };
 use gantry_model::resource::{Kind, Resource, ResourceKey};
 use gantry_model::volume_move::VolumeMove;
@@ -60,6 +60,8 @@ pub enum Object {
     Release(Box<Release>),
     /// The usage estimate of a service. Like a status, it exists only while the service does.
     UsageEstimate(UsageEstimate),
+    /// A machine of a pool.
+    Machine(Box<Machine>),
 }
 
 const _: () = assert!(size_of::<Object>() == size_of::<Replica>());
@@ -73,6 +75,12 @@ impl From<ClusterRecord> for Object {
 impl From<Node> for Object {
     fn from(node: Node) -> Self {
         Self::Node(Box::new(node))
+    }
+}
+
+impl From<Machine> for Object {
+    fn from(machine: Machine) -> Self {
+        Self::Machine(Box::new(machine))
     }
 }
 
@@ -160,6 +168,8 @@ pub enum Key {
     Release(String, u32),
     /// The usage estimate of a service.
     UsageEstimate(ServiceId),
+    /// A machine of a pool, by the ID of its node.
+    Machine(NodeId),
 }
 
 /// The key of a registry object.
@@ -216,6 +226,8 @@ pub enum Table {
     Release,
     /// Usage estimates of services.
     UsageEstimate,
+    /// Machines of pools.
+    Machine,
 }
 
 impl Table {
@@ -227,6 +239,7 @@ impl Table {
         match self {
             Self::Cluster => Key::Cluster..=Key::Cluster,
             Self::Node => Key::Node(NodeId(0))..=Key::Node(NodeId(ID_MAX)),
+            Self::Machine => Key::Machine(NodeId(0))..=Key::Machine(NodeId(ID_MAX)),
             Self::Service => Key::Service(ServiceId(0))..=Key::Service(ServiceId(ID_MAX)),
             Self::Status => Key::Status(ServiceId(0))..=Key::Status(ServiceId(ID_MAX)),
             Self::UsageEstimate => Key::UsageEstimate(ServiceId(0))..=Key::UsageEstimate(ServiceId(ID_MAX)),
@@ -287,6 +300,7 @@ impl Object {
         match self {
             Self::Cluster(_) => Key::Cluster,
             Self::Node(node) => Key::Node(node.id),
+            Self::Machine(machine) => Key::Machine(machine.id),
             Self::Service(service) => Key::Service(service.id),
             Self::Status(status) => Key::Status(status.service),
             Self::UsageEstimate(estimate) => Key::UsageEstimate(estimate.service),
@@ -338,6 +352,7 @@ impl Key {
         match self {
             Self::Cluster => Table::Cluster,
             Self::Node(_) => Table::Node,
+            Self::Machine(_) => Table::Machine,
             Self::Service(_) => Table::Service,
             Self::Status(_) => Table::Status,
             Self::UsageEstimate(_) => Table::UsageEstimate,
@@ -365,6 +380,7 @@ impl fmt::Display for Key {
         match self {
             Self::Cluster => formatter.write_str("cluster"),
             Self::Node(id) => write!(formatter, "node {id}"),
+            Self::Machine(id) => write!(formatter, "machine {id}"),
             Self::Service(id) => write!(formatter, "service {id}"),
             Self::Status(id) => write!(formatter, "status of service {id}"),
             Self::UsageEstimate(id) => write!(formatter, "usage estimate of service {id}"),

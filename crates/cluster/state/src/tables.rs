@@ -48,6 +48,7 @@ macro_rules! other {
             | Key::RecoverableVolume(_)
             | Key::Release(..)
             | Key::UsageEstimate(_)
+            | Key::Machine(_)
             | Key::Image(_)
             | Key::Tag(_)
             | Key::Token(_)
@@ -135,6 +136,7 @@ impl Tables {
             | Table::RecoverableVolume
             | Table::Release
             | Table::UsageEstimate
+            | Table::Machine
             | Table::Image
             | Table::Tag
             | Table::Token

@@ -145,12 +145,17 @@ pub enum Op {
         /// A revision of that service with the replica's template.
         revision: u32,
     },
-    /// Requests that a replica be replaced on a better node, at most once per replica, or cancels that request.
+    /// Requests that a replica be replaced on a better node, unless that is in progress, or cancels that request.
     Relocate {
         /// The replica.
         replica: ReplicaId,
         /// `None` cancels the relocation.
         request: Option<Box<RelocationRequest>>,
+    },
+    /// Removes a replica's cancelled relocation, so that it may move again.
+    ClearRelocation {
+        /// The replica.
+        replica: ReplicaId,
     },
     /// Sets what a node prepares for a replica's slot.
     Prepare {
@@ -226,6 +231,7 @@ impl Op {
             | Self::SetMetadata { replica, .. }
             | Self::Transfer { replica, .. }
             | Self::Relocate { replica, .. }
+            | Self::ClearRelocation { replica }
             | Self::Prepare { replica, .. }
             | Self::Observe { replica, .. }
             | Self::Explain { replica, .. } => Some(*replica),

@@ -149,6 +149,15 @@ impl State {
         })
     }
 
+    /// A service that can sleep and has its data in this record. Its next wake-up needs that, although no replica may mount it now.
+    #[must_use]
+    pub fn sleeping_user<'a>(&'a self, record: &'a VolumeRecord) -> Option<&'a Service> {
+        let is_present = record.deleted_at.is_none() && record.lost.is_none();
+        self.users_of(record)
+            .into_iter()
+            .find(|service| is_present && service.can_sleep())
+    }
+
     /// Whether a service is pinned by the data, or the last one was and is gone.
     fn is_needed(&self, record: &VolumeRecord) -> bool {
         if record.kind == LocalKind::Memory {

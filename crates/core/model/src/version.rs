@@ -21,9 +21,9 @@ pub struct ClusterVersion(pub u32);
 impl ClusterVersion {
     /// The oldest version that this binary supports. It equals [`Self::LATEST`] until a release is tagged, so a change of a stored
     /// format raises both.
-    pub const OLDEST: Self = Self(14);
+    pub const OLDEST: Self = Self(15);
     /// The newest version that this binary supports.
-    pub const LATEST: Self = Self(14);
+    pub const LATEST: Self = Self(15);
 
     /// Returns the version before this one.
     #[must_use]

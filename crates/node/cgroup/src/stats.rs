@@ -70,24 +70,36 @@ impl Group {
         })
     }
 
+    /// Returns the CPU statistics, and the CPU pressure if the kernel has PSI.
+    ///
+    /// # Errors
+    /// Fails if the cgroup does not exist.
+    pub fn cpu_stats(&self) -> Result<(CpuStats, Option<Pressure>), CgroupError> {
+        let stats = cpu::stats(&self.dir(Controller::Cpu)?, &self.dir(Controller::CpuAccount)?)?;
+        Ok((stats, self.pressure("cpu")?))
+    }
+
+    fn pressure(&self, resource: &str) -> Result<Option<Pressure>, CgroupError> {
+        match self.unified_dir() {
+            Some(dir) => pressure::stats(&dir.join(format!("{resource}.pressure"))),
+            None => Ok(None),
+        }
+    }
+
     /// Returns the current resource usage.
     ///
     /// # Errors
     /// Fails if the cgroup does not exist.
     pub fn stats(&self) -> Result<Stats, CgroupError> {
-        let cpu = self.dir(Controller::Cpu)?;
+        let (cpu, cpu_pressure) = self.cpu_stats()?;
         // Optional controllers are read only if present.
         let optional = |controller| {
             self.dir(controller)
                 .ok()
                 .filter(|cgroup: &CgroupPath| cgroup.path().exists())
         };
-        let pressure = |resource: &str| match self.unified_dir() {
-            Some(dir) => pressure::stats(&dir.join(format!("{resource}.pressure"))),
-            None => Ok(None),
-        };
         Ok(Stats {
-            cpu: cpu::stats(&cpu, &self.dir(Controller::CpuAccount)?)?,
+            cpu,
             memory: memory::stats(&self.dir(Controller::Memory)?)?,
             pids: pids::stats(self.dir(Controller::Pids)?.path())?,
             io: optional(Controller::Io)
@@ -98,9 +110,9 @@ impl Group {
                 .map(|cgroup| hugetlb::stats(&cgroup))
                 .transpose()?
                 .unwrap_or_default(),
-            cpu_pressure: pressure("cpu")?,
-            memory_pressure: pressure("memory")?,
-            io_pressure: pressure("io")?,
+            cpu_pressure,
+            memory_pressure: self.pressure("memory")?,
+            io_pressure: self.pressure("io")?,
         })
     }
 }

@@ -26,7 +26,7 @@ pub use container::{
 };
 pub use policy::{ContainerPolicy, Member, Policy, Role};
 pub use replica::{
-    Action, Event, LISTEN_TIMEOUT, ListenPhase, Machine, PortWarning, REMOVE_RETRY, Size, State, Termination,
+    ANY_PORT, Action, Event, LISTEN_TIMEOUT, ListenPhase, Machine, PortWarning, REMOVE_RETRY, Size, State, Termination,
     list_ports,
 };
 pub use restart::BACKOFF_RESET_AFTER;

@@ -31,7 +31,7 @@ use shutdown::Shutdown;
 use traffic::{Drain, Listening};
 
 pub use event::{Action, Event, ListenPhase, PortWarning, Size};
-pub use traffic::{LISTEN_TIMEOUT, list_ports};
+pub use traffic::{ANY_PORT, LISTEN_TIMEOUT, list_ports};
 
 /// Delay before a failed removal is retried.
 pub const REMOVE_RETRY: DurationMs = DurationMs::secs(5);

@@ -360,6 +360,7 @@ mod tests {
             volume_moves: Vec::new(),
             recovery: None,
             unverified_volumes: Vec::new(),
+            sleeping_volumes: Default::default(),
             images_to_prepare: Vec::new(),
             internal: Default::default(),
         })

@@ -198,6 +198,9 @@ fn summary(state: &State, row: Rule<'_>, endpoints: Option<&EndpointStatus>, now
     let serving = match reason {
         Some(reason) => Status::new(Failed, "broken", reason),
         None if !is_forwarded => Status::new(Healthy, "redirecting", ""),
+        None if ready == 0 && endpoints.is_some_and(|status| status.is_asleep) => {
+            Status::new(Healthy, "asleep", "the next request wakes its service")
+        }
         None if ready == 0 && endpoints.is_none_or(|status| !status.is_external) => {
             Status::new(Degraded, "no endpoints", "no replica is ready")
         }

@@ -115,6 +115,7 @@ fn application(state: &State, namespace: &Name, application: &Application) -> Ap
     let status = state.service(application.worst.0).map(|service| {
         let status = Status::of_service(state, service).message();
         match status.condition() {
+            SummaryCondition::Healthy if is_asleep(state, application) => status,
             SummaryCondition::Healthy => Status::new(SummaryCondition::Healthy, "ready", "").message(),
             _ if status.reason.is_empty() => status,
             _ => api::SummaryStatus {
@@ -132,6 +133,13 @@ fn application(state: &State, namespace: &Name, application: &Application) -> Ap
         reserved: Some(application.reserved),
         updated_at_ms: application.updated_at.millis(),
     }
+}
+
+/// Returns whether every service of an application sleeps, apart from the inactive ones.
+fn is_asleep(state: &State, application: &Application) -> bool {
+    application.services.iter().all(|(id, condition)| {
+        *condition == SummaryCondition::Inactive || state.service(*id).is_some_and(Service::is_asleep)
+    })
 }
 
 fn searched(service: &Service) -> String {

@@ -165,6 +165,7 @@ impl<'a> Status<'a> {
             ConditionReason::Monitoring => summary(Progressing, "monitoring"),
             ConditionReason::AwaitingPromotion => summary(Progressing, "awaiting promotion"),
             ConditionReason::Deleting => summary(Progressing, "deleting"),
+            ConditionReason::Asleep => Self::new(Healthy, "asleep", "the next request or connection wakes it"),
             ConditionReason::Stopped if converged.holds => Self::new(Inactive, "stopped", ""),
             ConditionReason::Stopped => summary(Progressing, "stopping"),
             ConditionReason::RolloutPaused

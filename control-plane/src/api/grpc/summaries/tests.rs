@@ -2,7 +2,7 @@
 
 use gantry_auth::Principal;
 use gantry_env::Seeded;
-use gantry_model::object::{NodeFacts, Rollout, RolloutKind, RolloutState};
+use gantry_model::object::{NodeFacts, Rollout, RolloutKind, RolloutState, Suspension};
 use gantry_model::resource::{DataObject, Resource, RoleBindingSpec, RoleRef, Spec, Subject, UserSpec, single_entry};
 use gantry_model::{ApiError, ErrorCode, MilliCpu, Name, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_proto::api::control_rollout_request::Action;
@@ -13,7 +13,7 @@ use serde_json::{Value, from_value, json};
 
 use super::index::Index;
 use super::reader::Reader;
-use super::{data, nodes, overview, replicas, service_detail, services, url};
+use super::{data, nodes, overview, replicas, routes, service_detail, services, url};
 
 const NOW: Timestamp = Timestamp(1_000);
 const WEB: ServiceId = ServiceId(10);
@@ -319,6 +319,29 @@ fn the_outcome_of_a_url_names_only_rules_that_the_caller_may_read() {
             "{request}: {status:?}"
         );
     }
+}
+
+#[test]
+fn a_sleeping_service_is_no_problem_of_its_route_or_its_application() {
+    let mut state = cluster_with_routes();
+    let mut api = state.service(API).unwrap().clone();
+    api.suspension = Some(Suspension::Asleep);
+    commit(&mut state, vec![Op::put(api.clone())]);
+    let status = gantry_reconcile::assess(&state, &api, NOW).status;
+    commit(&mut state, vec![Op::put(Object::Status(status))]);
+
+    let overview = read(&state, "bea", overview::summarize, api::OverviewRequest {}).unwrap();
+    assert!(overview.problems.iter().all(|entry| entry.namespace != "bank"));
+    let rules = read(&state, "bea", routes::list, window(0, 0, "")).unwrap().routes;
+    assert_eq!(rules[0].status.as_ref().unwrap().label, "asleep");
+    let outcome = explain(&state, "bea", "GET http://shop.test/").status.unwrap();
+    assert_eq!(outcome.label, "forwarded");
+    let applications = read(&state, "", services::applications, window(0, 0, "")).unwrap();
+    let statuses = applications.applications.into_iter().filter_map(|row| row.status);
+    assert_eq!(
+        statuses.map(|status| status.label).collect::<Vec<_>>(),
+        ["asleep", "ready"]
+    );
 }
 
 #[test]

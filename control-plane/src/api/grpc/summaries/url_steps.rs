@@ -247,7 +247,7 @@ impl<'a> Handling<'a> {
             self.steps.extend(header_changes("request", &backend.request_headers));
             self.steps.extend(header_changes("response", &backend.response_headers));
             let status = EndpointStatus::of_backend(self.state, self.owner, rule, backend);
-            let is_empty = status.ready == 0 && !status.is_external;
+            let is_empty = status.ready == 0 && !status.is_external && !status.is_asleep;
             let unready = || format!("{} has no ready replica", backend.describe(self.owner.name));
             let failure = status.problem.or_else(|| is_empty.then(unready));
             let name = backend.describe(self.owner.name);
@@ -291,6 +291,7 @@ impl<'a> Handling<'a> {
         let readiness = match status.problem {
             Some(reason) => reason,
             None if status.is_external => "outside the cluster".to_string(),
+            None if status.is_asleep => "asleep until this request".to_string(),
             None => plural(status.ready, "ready replica"),
         };
         let protocol = match (backend.protocol, backend.tls.is_some()) {

@@ -82,6 +82,7 @@ calls! {
     explain(ExplainRequest) -> api::ExplainReply, Idempotent;
     update_node(UpdateNodeRequest) -> api::Node, NonIdempotent;
     remove_node(RemoveNodeRequest) -> api::Empty, NonIdempotent;
+    list_machine_pools(Empty) -> api::ListMachinePoolsReply, Idempotent;
     move_volume(MoveVolumeRequest) -> api::VolumeMoveReply, Idempotent;
     cancel_volume_move(CancelVolumeMoveRequest) -> api::VolumeMoveReply, NonIdempotent;
     get_volume_move(GetVolumeMoveRequest) -> api::VolumeMoveReply, Idempotent;

@@ -29,6 +29,12 @@ message! { assignment::FrontendAssignment => internal::FrontendAssignment }
 
 message! { assignment::NodeAccess => internal::NodeAccess }
 
+message! { gantry_model::demand::DemandPolicy => internal::DemandPolicy }
+
+message! { gantry_model::demand::DemandSample => internal::DemandSample }
+
+message! { gantry_model::demand::Flow => internal::Flow { arrived, completed, busy_ms, active, waiting } }
+
 message! { gantry_model::floating_pool::FloatingAddress => internal::FloatingAddress }
 
 message! { assignment::TargetOverride => internal::TargetOverride }

@@ -10,7 +10,7 @@ message! { object::Service => api::Service {
     created_at as created_at_ms, updated_at as updated_at_ms, metadata as generation, suspension,
 } }
 
-enumeration! { object::Suspension => api::Suspension { Stopped, Starting } }
+enumeration! { object::Suspension => api::Suspension { Stopped, Starting, Idle, Asleep } }
 
 message! { object::ServiceNetwork => api::ServiceNetwork }
 
@@ -97,7 +97,7 @@ enumeration! { object::RelocationCause => api::RelocationCause { Balance, Evicti
 
 enumeration! { object::StopCause => api::StopCause {
     ScaledIn, NodeExcluded, Preempted, Replaced, Relocated, ServiceDeleted, Other, VolumeMoved, NodeDown,
-    Deleted, Evicted, Tainted, JobEnded,
+    Deleted, Evicted, Tainted, JobEnded, Asleep,
 } }
 
 enumeration! { phase::Phase => api::Phase {

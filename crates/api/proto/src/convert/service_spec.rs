@@ -86,6 +86,10 @@ message! { spec::CronSpec => api::CronSpec {
 
 message! { spec::Autoscale => api::Autoscale }
 
+enumeration! { spec::ScalingAlgorithm => api::ScalingAlgorithm { Demand, Kubernetes } default Demand }
+
+message! { spec::DemandSpec => api::DemandSpec }
+
 message! { spec::ScalingBehavior => api::ScalingBehavior }
 
 message! { spec::ScalingRules => api::ScalingRules }

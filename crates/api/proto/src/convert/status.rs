@@ -19,7 +19,7 @@ enumeration! { ConditionReason => api::ConditionReason {
     ReplicasReady, ReplicasPending, PullingImage, WaitingForDependency, RollingOut, Monitoring, AwaitingPromotion,
     Deleting, Quarantined, ImagePullFailed, DependencyFailed, RolloutPaused, JobFailed, ReplicaFailed, CrashLoop,
     ProgressDeadlineExceeded, UpdateFailed, RollbackRequested, Stopped, PortUnpublished, PortPartlyPublished,
-    NotListening, AwaitingPort, WrongPort, OutOfMemory, ContainerFailed,
+    NotListening, AwaitingPort, WrongPort, OutOfMemory, ContainerFailed, Asleep,
 } }
 
 message! { ImagePullSpec => api::ImagePullSpec }

@@ -60,19 +60,23 @@ pub async fn replicas(global: &Global, client: &Client, args: &ReplicaArgs) -> R
     }
     replicas.sort_by_cached_key(order);
     replicas.dedup_by_key(|replica| replica.id);
+    let statuses = statuses(client, &replicas).await;
     if !args.all {
+        let asleep = sleeping(&replicas, &statuses);
         let mut last = None;
         replicas.retain(|replica| {
             let slot_key = Some((replica.service, replica.slot));
             let is_newest = std::mem::replace(&mut last, slot_key) != slot_key;
-            is_shown(replica, is_newest)
+            match statuses.get(&replica.service).is_some_and(ServiceStatus::is_asleep) {
+                true => asleep.contains(&replica.id) || !replica.observed.phase.is_terminal(),
+                false => is_shown(replica, is_newest),
+            }
         });
     }
     let nodes = client.nodes().await?;
     let names: BTreeMap<_, _> = nodes.iter().map(|node| (node.id, node.name.clone())).collect();
     let down = nodes.iter().filter(|node| node.status == NodeStatus::Down);
     let down_since: BTreeMap<_, _> = down.map(|node| (node.id, node.status_since)).collect();
-    let statuses = statuses(client, &replicas).await;
     let progress = image_progress(&replicas, &statuses, &nodes);
     Ok(table(
         replicas,
@@ -135,6 +139,21 @@ async fn statuses(client: &Client, replicas: &[Replica]) -> BTreeMap<ServiceId, 
     statuses.map(|status| (status.service, status)).collect()
 }
 
+/// Returns the replica that went to sleep last in each slot of a sleeping service. `replicas` are in [`order`].
+fn sleeping(replicas: &[Replica], statuses: &BTreeMap<ServiceId, ServiceStatus>) -> BTreeSet<ReplicaId> {
+    let mut slots = BTreeSet::new();
+    let is_asleep = |replica: &&Replica| {
+        statuses
+            .get(&replica.service)
+            .is_some_and(|status| status.is_asleep_with(replica))
+    };
+    let newest = replicas
+        .iter()
+        .filter(is_asleep)
+        .filter(|replica| slots.insert((replica.service, replica.slot)));
+    newest.map(|replica| replica.id).collect()
+}
+
 /// Non-terminal replicas are shown even if no longer desired, because they are still running. For a desired slot, the
 /// last failed attempt is shown until it is replaced.
 const fn is_shown(replica: &Replica, is_newest: bool) -> bool {
@@ -162,6 +181,7 @@ fn table(
 ) -> Table {
     let mut table = Table::new(&["ID", "NAME", "NODE", "STATUS", "RESTARTS", "MESSAGE"])
         .wide(&["ADDRESS", "REVISION", "DESIRED", "CREATED"]);
+    let asleep = sleeping(&replicas, statuses);
     for replica in replicas {
         let node = replica
             .node
@@ -175,6 +195,11 @@ fn table(
                 "unknown".to_string(),
                 format!("unknown {}", age::since(now, *since)),
                 format!("node {node} is down; last reported as {}", replica.observed.phase),
+            ),
+            None if asleep.contains(&replica.id) => (
+                replica.observed.phase.to_string(),
+                format!("asleep {}", age::since(now, replica.observed.at)),
+                "the next request or connection wakes it".to_string(),
             ),
             None => {
                 let of_service = statuses.get(&replica.service);

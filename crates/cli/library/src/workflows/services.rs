@@ -132,6 +132,7 @@ pub fn format_state(service: &Service) -> String {
     }
     match service.suspension {
         Some(Suspension::Stopped) => return "stopped".to_string(),
+        Some(Suspension::Idle | Suspension::Asleep) => return "asleep".to_string(),
         Some(Suspension::Starting) => return "starting".to_string(),
         None => {}
     }

@@ -31,7 +31,7 @@ pub fn stop(state: &State, env: &dyn Env, namespace: &Name, names: &[Name]) -> R
     Ok(decision)
 }
 
-/// Admits the start of services that are stopped or whose replicas have exited. Jobs and migrations that have completed do not run again.
+/// Admits the start of services that are stopped or asleep, or whose replicas have exited. Jobs and migrations that have completed do not run again.
 ///
 /// # Errors
 /// Fails if a service does not exist or is being deleted.
@@ -88,7 +88,7 @@ fn start_in(state: &State, mut decision: Decision, mut services: Vec<&Service>) 
         // A new generation makes clients disregard a failure that this start may resolve, such as that of a dependency.
         let status = state.status_of(service.id);
         let has_failed = status.is_some_and(|status| status.condition(ConditionKind::Failed).is_some());
-        has_stopped_slot(service) || has_failed || !exited.is_empty()
+        has_stopped_slot(service) || service.is_asleep() || has_failed || !exited.is_empty()
     });
     write(state, &mut decision, services, EventKind::Started, resume);
     decision
@@ -135,7 +135,7 @@ pub fn start_replica(state: &State, env: &dyn Env, replica: &Replica) -> Result<
         .into_iter()
         .find(|other| other.slot == replica.slot);
     decision.transaction.ops.extend(exited.map(start_again));
-    if stopped.remove(&replica.slot) || exited.is_some() {
+    if stopped.remove(&replica.slot) || exited.is_some() || service.is_asleep() {
         write(
             state,
             &mut decision,
@@ -319,7 +319,7 @@ fn has_stopped_slot(service: &Service) -> bool {
 
 /// Deadlines and the schedule of a cron job count from `now`.
 fn resume(service: &mut Service, now: Timestamp) {
-    if is_stopped(service) {
+    if is_stopped(service) || service.is_asleep() {
         service.suspension = (!service.spec.depends_on.is_empty()).then_some(Suspension::Starting);
     }
     if service.is_undone() {

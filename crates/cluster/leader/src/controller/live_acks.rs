@@ -41,7 +41,7 @@ pub struct LiveAcks<'a> {
 }
 
 /// Returns the lowest revision applied by any ready node.
-fn least_applied(state: &State, applied: &dyn Fn(NodeId) -> u64) -> u64 {
+pub fn least_applied(state: &State, applied: &dyn Fn(NodeId) -> u64) -> u64 {
     ready(state).map(applied).min().unwrap_or(u64::MAX)
 }
 

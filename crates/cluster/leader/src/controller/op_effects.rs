@@ -41,6 +41,7 @@ pub fn assumed_replica(op: &Op) -> Option<ReplicaId> {
         | Op::Transfer { .. }
         | Op::SetMetadata { .. }
         | Op::Relocate { .. }
+        | Op::ClearRelocation { .. }
         | Op::Prepare { .. }
         | Op::Observe { .. }
         | Op::Explain { .. }
@@ -81,6 +82,7 @@ pub fn estimated_size(op: &Op) -> usize {
         | Op::MarkWatched { .. }
         | Op::Transfer { .. }
         | Op::Relocate { .. }
+        | Op::ClearRelocation { .. }
         | Op::EvictUnreachable { .. }
         | Op::Explain { .. }
         | Op::ResetFutureTimes

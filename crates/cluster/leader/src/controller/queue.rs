@@ -127,6 +127,7 @@ impl Work {
                     | Object::Tag(_)
                     | Object::Status(_)
                     | Object::UsageEstimate(_)
+                    | Object::Machine(_)
                     | Object::Identity(_)
                     | Object::Channel(_)
                     | Object::Token(_)

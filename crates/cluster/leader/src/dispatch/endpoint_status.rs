@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use gantry_model::cluster_network::is_cluster_name;
+use gantry_model::object::Service;
 use gantry_model::resource::LabelSelector;
 use gantry_model::spec::{IngressRule, PortMapping, Protocol, SecretRef, WeightedBackend};
 use gantry_state::{Backend, Claimant, Frontend, State};
@@ -18,6 +19,8 @@ pub struct EndpointStatus {
     pub ready: usize,
     /// Whether a host outside the cluster receives it.
     pub is_external: bool,
+    /// Whether it has no replica because a service sleeps, which its traffic wakes.
+    pub is_asleep: bool,
     /// Why no replica can receive its traffic, even if all are ready.
     pub problem: Option<String>,
 }
@@ -26,11 +29,13 @@ impl EndpointStatus {
     /// Returns the status of a frontend.
     #[must_use]
     pub fn of_frontend(state: &State, frontend: Frontend<'_>) -> Self {
+        let ready = targets(state, frontend)
+            .iter()
+            .filter(|target| target.is_served)
+            .count();
         Self {
-            ready: targets(state, frontend)
-                .iter()
-                .filter(|target| target.is_served)
-                .count(),
+            ready,
+            is_asleep: ready == 0 && state.services_behind(frontend).into_iter().any(Service::is_asleep),
             is_external: frontend.external_name.is_some_and(|name| !is_cluster_name(name)),
             problem: selector_problem(state, frontend),
         }
@@ -74,6 +79,7 @@ impl EndpointStatus {
             let of_backend = Self::of_backend(state, route, rule, backend);
             status.ready += of_backend.ready;
             status.is_external |= of_backend.is_external;
+            status.is_asleep |= of_backend.is_asleep;
             status.problem = status.problem.or(of_backend.problem);
         }
         status
@@ -138,6 +144,7 @@ impl EndpointStatus {
         Self {
             ready: 0,
             is_external: false,
+            is_asleep: false,
             problem: Some(reason),
         }
     }

@@ -16,7 +16,7 @@ use gantry_model::{LONG_NAME_LENGTH_MAX, ServiceId};
 use gantry_state::{Frontend, State};
 
 use super::targets::{Target, mappings, targets};
-use super::{addresses, ingress, network_policy, node_access};
+use super::{addresses, demand, ingress, network_policy, node_access};
 
 /// Returns what a node's data path needs to know of a frontend, whose owner has `policies`.
 pub fn assignment(state: &State, frontend: Frontend<'_>, policies: Vec<ReplicaPolicy>) -> FrontendAssignment {
@@ -80,6 +80,7 @@ pub fn assignment(state: &State, frontend: Frontend<'_>, policies: Vec<ReplicaPo
         has_selector: owner.is_none(),
         one_off_of: owner.and_then(|service| service.spec.one_off_of().cloned()),
         floating: None,
+        demand: demand::policy(state, frontend),
     };
     addresses::complete(state, frontend, &mut assignment);
     assignment

@@ -20,13 +20,11 @@ pub fn of(state: &State, frontend: Frontend<'_>) -> Option<FrontendIngress> {
     for rule in &mut rules {
         resolve_backends(state, &service.namespace, rule);
     }
-    let autoscale = service.spec.autoscale.as_deref();
     let challenges = service.certificates.challenges.iter();
     Some(FrontendIngress {
         rules,
         created_at: service.created_at,
         split: split(state, service),
-        is_counted: autoscale.is_some_and(|autoscale| autoscale.requests_per_second.is_some()),
         challenges: challenges
             .map(|(token, response)| (token.clone(), response.clone()))
             .collect(),

@@ -7,6 +7,7 @@ mod addresses;
 mod assignment_cache;
 mod assignments;
 mod cache;
+mod demand;
 mod endpoint_status;
 mod frontends;
 mod hashes;

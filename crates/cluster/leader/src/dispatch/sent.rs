@@ -118,8 +118,9 @@ fn hash_service(service: &FrontendAssignment, hasher: &mut DefaultHasher) {
         policies,
         node_access,
         floating,
+        demand,
     } = service;
-    (id, namespace, name, members, hosts, one_off_of).hash(hasher);
+    (id, namespace, name, members, hosts, one_off_of, demand).hash(hasher);
     // Cluster-assigned IDs need no collision-resistant hash.
     let mut all = 0;
     for Endpoint {

@@ -233,6 +233,9 @@ impl Subscriptions {
             self.note(&state, change, &mut fanout);
             note_credentials(&state, change, &mut fanout);
             note_node_access(&state, change, &mut fanout);
+            for node in super::demand::nodes_with_sleeping_volumes([&self.state, &state], change) {
+                fanout.of(node).keys.insert(AssignmentKey::Node);
+            }
             fanout.frontends.extend(addresses::affected(&state, change));
         }
         of_ingress.stored.iter().for_each(|key| self.shared.invalidate(key));

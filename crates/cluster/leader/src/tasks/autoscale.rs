@@ -1,4 +1,4 @@
-//! The autoscaler: collects metrics from agents and periodically evaluates autoscaled services.
+//! The autoscaler: collects metrics from agents and evaluates autoscaled services, periodically and when their demand is reported.
 //!
 //! **Invariant:** metrics are held only in the leader's memory. A new leader starts without any and does not scale by
 //! metrics until it has fresh ones. Decisions are stored with the service, like a manually set count.
@@ -6,20 +6,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use gantry_model::demand::{DemandSample, UsageSample};
 use gantry_model::event::EventKind;
 use gantry_model::limits::CLUSTER_REPLICAS_MAX;
 use gantry_model::object::{RevisionRecord, Service};
-use gantry_model::spec::{Mode, ServiceSpec, Usage};
+use gantry_model::spec::{Mode, ScalingAlgorithm, ServiceSpec, Usage};
 use gantry_model::usage_report::UsageReport;
 use gantry_model::{ByteSize, DurationMs, MilliCpu, NodeId, ReplicaId, ServiceId, plural};
-use gantry_reconcile::{Load, ScaleClocks, ScaleHistory, Scaling};
+use gantry_reconcile::{DemandScaler, ScaleClocks, ScaleHistory, Scaling};
 use gantry_state::{Change, Key, NewEvent, Object, Op, Precondition, State};
 
-use crate::dispatch::runs_ingress;
 use crate::{Clocks, record_once, writes};
 
 /// Interval between evaluations, and between agents' measurements (`horizontal-pod-autoscaler-sync-period` is 15 s).
 pub const AUTOSCALE_INTERVAL: DurationMs = DurationMs::secs(5);
+/// Minimum interval between the evaluations that reports cause, so that those of many nodes are taken together.
+const REPORT_INTERVAL_MIN: DurationMs = DurationMs(100);
 /// Age at which metrics expire: three intervals were missed.
 const USAGE_AGE_MAX: DurationMs = DurationMs::secs(20);
 
@@ -29,15 +31,15 @@ pub enum MetricSample {
     /// The usage of a node and of all its replicas, which guides placement.
     Load(NodeId, UsageReport),
     /// A replica's resource usage.
-    Use(ReplicaId, Usage),
-    /// A service's request rate on one node.
-    Requests {
-        /// The service.
-        service: ServiceId,
+    Use(ReplicaId, UsageSample),
+    /// The demand for a frontend on one node.
+    Demand {
+        /// The frontend.
+        frontend: ServiceId,
         /// The node.
         node: NodeId,
-        /// In thousandths per second.
-        rate_milli: u64,
+        /// What it has measured.
+        sample: DemandSample,
     },
 }
 
@@ -45,10 +47,17 @@ pub enum MetricSample {
 #[derive(Debug, Default)]
 pub(crate) struct Autoscaler {
     services: BTreeSet<ServiceId>,
+    /// Of the services that follow their usage as in Kubernetes, or only a schedule.
     histories: BTreeMap<ServiceId, ScaleHistory>,
     usage: BTreeMap<ReplicaId, (DurationMs, Usage)>,
-    requests: BTreeMap<(ServiceId, NodeId), (DurationMs, u64)>,
+    /// Of the services that follow their demand.
+    scalers: BTreeMap<ServiceId, DemandScaler>,
+    /// Those with samples that have not been evaluated.
+    reported: BTreeSet<ServiceId>,
+    /// When all services were last evaluated.
     evaluated_at: Option<DurationMs>,
+    /// When any was.
+    reacted_at: DurationMs,
 }
 
 impl Autoscaler {
@@ -58,6 +67,7 @@ impl Autoscaler {
         self.services = scaled.map(|service| service.id).collect();
         let services = &self.services;
         self.histories.retain(|service, _| services.contains(service));
+        self.scalers.retain(|service, _| services.contains(service));
     }
 
     /// Processes a state change.
@@ -69,6 +79,7 @@ impl Autoscaler {
             (Key::Service(id), _) => {
                 self.services.remove(id);
                 self.histories.remove(id);
+                self.scalers.remove(id);
             }
             (Key::Replica(id), None) => {
                 self.usage.remove(id);
@@ -77,23 +88,40 @@ impl Autoscaler {
         }
     }
 
-    /// Records a metric sample.
-    pub(crate) fn record_sample(&mut self, sample: MetricSample, at: DurationMs) {
-        match sample {
-            MetricSample::Load(..) => {}
-            MetricSample::Use(replica, usage) => {
-                self.usage.insert(replica, (at, usage));
-            }
-            MetricSample::Requests {
-                service,
-                node,
-                rate_milli,
-            } => {
-                if self.services.contains(&service) {
-                    self.requests.insert((service, node), (at, rate_milli));
-                }
-            }
+    /// Records the usage of a replica.
+    pub(crate) fn record_usage(&mut self, state: &State, replica: ReplicaId, sample: &UsageSample, at: DurationMs) {
+        let Some(service) = state
+            .replica(replica)
+            .and_then(|replica| state.service(replica.service))
+        else {
+            return;
+        };
+        match self.reported_scaler(service) {
+            Some(scaler) => scaler.record_usage(replica, sample, at),
+            None => drop(self.usage.insert(replica, (at, sample.usage))),
         }
+    }
+
+    /// Records a node's sample for a frontend that leads to the service.
+    pub(crate) fn record_demand(
+        &mut self,
+        service: &Service,
+        source: (NodeId, ServiceId),
+        sample: &DemandSample,
+        at: DurationMs,
+    ) {
+        if let Some(scaler) = self.reported_scaler(service) {
+            scaler.record_demand(&service.spec, source, sample, at);
+        }
+    }
+
+    /// Returns the scaler of a service that follows its demand, and queues its evaluation.
+    fn reported_scaler(&mut self, service: &Service) -> Option<&mut DemandScaler> {
+        if !self.services.contains(&service.id) || !follows_demand(service) {
+            return None;
+        }
+        self.reported.insert(service.id);
+        Some(self.scalers.entry(service.id).or_default())
     }
 
     /// Returns each autoscaled service with the average usage of its serving replicas; `None` without fresh metrics.
@@ -118,46 +146,54 @@ impl Autoscaler {
 
     /// Whether an evaluation is due.
     pub(crate) fn is_due(&self, now: DurationMs) -> bool {
+        let may_react = now.saturating_sub(self.reacted_at) >= REPORT_INTERVAL_MIN;
+        self.is_round_due(now) || (may_react && !self.reported.is_empty())
+    }
+
+    fn is_round_due(&self, now: DurationMs) -> bool {
         let waited = |at: DurationMs| now.saturating_sub(at) >= AUTOSCALE_INTERVAL;
         !self.services.is_empty() && self.evaluated_at.is_none_or(waited)
     }
 
-    /// Evaluates all autoscaled services. Returns the scaling operations, each with a precondition on its service.
+    /// Evaluates the services that are due. Returns the scaling operations, each with a precondition on its service.
     pub(crate) fn decide(&mut self, state: &State, moment: Clocks) -> Vec<(Precondition, Vec<Op>)> {
-        self.evaluated_at = Some(moment.monotonic);
-        let clocks = ScaleClocks {
-            now: moment.now,
-            monotonic: moment.monotonic,
-        };
-        let is_fresh = |at: DurationMs| moment.monotonic.saturating_sub(at) <= USAGE_AGE_MAX;
-        // Only the ingress counts requests, so a rate from any other node is forged.
-        self.requests
-            .retain(|(_, node), (at, _)| is_fresh(*at) && runs_ingress(state, *node));
-        let Self {
-            histories,
-            usage,
-            requests,
-            ..
-        } = self;
-        let fresh = |id: ReplicaId| {
-            let (at, usage) = usage.get(&id)?;
-            is_fresh(*at).then_some(*usage)
-        };
+        self.reacted_at = moment.monotonic;
+        let mut due = std::mem::take(&mut self.reported);
+        due.retain(|id| self.services.contains(id));
+        if self.is_round_due(moment.monotonic) {
+            self.evaluated_at = Some(moment.monotonic);
+            due.clone_from(&self.services);
+        }
         let mut decided = Vec::new();
         let mut available = state.counts().replicas_available();
-        for service in self.services.iter().filter_map(|id| state.service(*id)) {
-            let history = histories.entry(service.id).or_default();
-            let nodes = requests.range((service.id, NodeId(0))..=(service.id, NodeId(u64::MAX)));
-            let load = Load {
-                usage: &fresh,
-                requests_milli: nodes.map(|(_, (_, rate))| *rate).fold(0, u64::saturating_add),
-            };
-            if let Some(scaling) = history.step(state, service, load, clocks) {
+        for service in due.into_iter().filter_map(|id| state.service(id)) {
+            if let Some(scaling) = self.evaluate(state, service, moment) {
                 decided.extend(within_limit(state, service, scaling, &mut available, moment));
             }
         }
         decided
     }
+
+    fn evaluate(&mut self, state: &State, service: &Service, moment: Clocks) -> Option<Scaling> {
+        let clocks = ScaleClocks {
+            now: moment.now,
+            monotonic: moment.monotonic,
+        };
+        if follows_demand(service) {
+            return self.scalers.entry(service.id).or_default().step(state, service, clocks);
+        }
+        let fresh = |id: ReplicaId| {
+            let (at, usage) = self.usage.get(&id)?;
+            (moment.monotonic.saturating_sub(*at) <= USAGE_AGE_MAX).then_some(*usage)
+        };
+        let history = self.histories.entry(service.id).or_default();
+        history.step(state, service, &fresh, clocks)
+    }
+}
+
+pub(super) fn follows_demand(service: &Service) -> bool {
+    let autoscale = service.spec.autoscale.as_deref();
+    autoscale.is_some_and(|autoscale| autoscale.algorithm == ScalingAlgorithm::Demand && autoscale.uses_metrics())
 }
 
 fn is_autoscaled(service: &Service) -> bool {
@@ -200,7 +236,7 @@ fn unchanged(state: &State, service: &Service) -> Precondition {
 }
 
 /// Stores the count as a manual scale does: in the service and in its revision's spec.
-fn ops(state: &State, service: &Service, scaling: &Scaling, moment: Clocks) -> (Precondition, Vec<Op>) {
+pub(super) fn ops(state: &State, service: &Service, scaling: &Scaling, moment: Clocks) -> (Precondition, Vec<Op>) {
     let before = match service.spec.mode {
         Mode::Replicated { replicas } => replicas,
         Mode::Global | Mode::ReplicatedJob { .. } | Mode::GlobalJob => 0,
@@ -250,7 +286,7 @@ mod tests {
         });
         let spec = serde_json::json!({
             "mode": { "replicated": { "replicas": 1 } }, "template": { "containers": [{ "name": "main", "spec": { "image": "app:1" } }] },
-            "autoscale": { "min": 1, "max": 4, "cpu": { "each": 100 } },
+            "autoscale": { "min": 1, "max": 4, "cpu": { "each": 100 }, "algorithm": "kubernetes" },
         });
         let revision = serde_json::json!({ "service": ServiceId(5), "number": 1, "spec": spec, "created_at": 1, "cause": "apply" });
         let service = serde_json::json!({
@@ -271,6 +307,14 @@ mod tests {
         let mut state = State::default();
         state.apply(1, 1, &Transaction::new(Timestamp(1), ops));
         state
+    }
+
+    fn sample(usage: Usage) -> UsageSample {
+        UsageSample {
+            period: AUTOSCALE_INTERVAL,
+            usage,
+            is_saturated: false,
+        }
     }
 
     fn moment(seconds: u64) -> Clocks {
@@ -294,10 +338,10 @@ mod tests {
             cpu: MilliCpu(300),
             ..Usage::default()
         };
-        scaler.record_sample(MetricSample::Use(ReplicaId(7), busy), DurationMs::secs(2));
+        scaler.record_usage(&state, ReplicaId(7), &sample(busy), DurationMs::secs(2));
         assert_eq!(scaler.decide(&state, moment(60)), [], "the metrics have expired");
-        scaler.record_sample(MetricSample::Use(ReplicaId(7), busy), DurationMs::secs(60));
-        let decided = scaler.decide(&state, moment(61));
+        scaler.record_usage(&state, ReplicaId(7), &sample(busy), DurationMs::secs(60));
+        let decided = scaler.decide(&state, moment(65));
         let [(unchanged, ops)] = decided.as_slice() else {
             panic!("{decided:?}")
         };
@@ -318,36 +362,26 @@ mod tests {
     }
 
     #[test]
-    fn sums_fresh_request_rates_of_ingress_nodes() {
+    fn reported_demand_is_summed_over_nodes_and_evaluated_before_the_next_round() {
         let mut state = state();
         let mut service = state.service(ServiceId(5)).expect("the service").clone();
-        let mut spec = (*service.spec).clone();
-        spec.autoscale =
-            serde_json::from_value(serde_json::json!({ "min": 1, "max": 9, "requests_per_second": 10 })).ok();
-        service.spec = Arc::new(spec);
-        let mut ops = vec![Op::put(service)];
-        for (id, is_ingress) in [(2, true), (3, true), (4, false)] {
-            let mut node = state.node(NodeId(1)).expect("the node").clone();
-            node.id = NodeId(id);
-            node.name = format!("node{id}");
-            node.subnet = format!("10.128.{id}.0/24").parse().expect("a network");
-            node.labels
-                .insert(gantry_model::object::LABEL_INGRESS.to_string(), is_ingress.to_string());
-            ops.push(Op::put(node));
-        }
-        state.apply(2, 1, &Transaction::new(Timestamp(2), ops));
+        let autoscale = serde_json::json!({ "min": 1, "max": 9, "requests_per_second": 10 });
+        Arc::make_mut(&mut service.spec).autoscale = serde_json::from_value(autoscale).ok();
+        state.apply(2, 1, &Transaction::new(Timestamp(2), vec![Op::put(service.clone())]));
         let mut scaler = Autoscaler::default();
         scaler.resync(&state);
-        let requests = |node, rate_milli| MetricSample::Requests {
-            service: ServiceId(5),
-            node: NodeId(node),
-            rate_milli,
-        };
-        scaler.record_sample(requests(1, 90_000), DurationMs::secs(2));
-        scaler.record_sample(requests(2, 12_000), DurationMs::secs(60));
-        scaler.record_sample(requests(3, 9_000), DurationMs::secs(60));
-        scaler.record_sample(requests(4, u64::MAX), DurationMs::secs(60));
-        let decided = scaler.decide(&state, moment(61));
+        assert_eq!(scaler.decide(&state, moment(59)), []);
+        assert!(!scaler.is_due(DurationMs::secs(60)));
+        for (node, at, arrived) in [(1, 2, 900), (2, 60, 24), (3, 60, 18)] {
+            let mut sample = DemandSample {
+                period: DurationMs::secs(2),
+                ..DemandSample::default()
+            };
+            sample.requests.arrived = arrived;
+            scaler.record_demand(&service, (NodeId(node), service.id), &sample, DurationMs::secs(at));
+        }
+        assert!(scaler.is_due(DurationMs::secs(60)));
+        let decided = scaler.decide(&state, moment(60));
         let message = |op: &Op| matches!(op, Op::Record(event) if event.message.contains("1 to 3 replicas: request rate is at 210 %"));
         assert!(decided.iter().any(|(_, ops)| ops.iter().any(message)), "{decided:?}");
     }
@@ -375,7 +409,7 @@ mod tests {
             ..Usage::default()
         };
         for (index, seconds) in [(3, 60), (4, 120)] {
-            scaler.record_sample(MetricSample::Use(ReplicaId(7), busy), DurationMs::secs(seconds));
+            scaler.record_usage(&state, ReplicaId(7), &sample(busy), DurationMs::secs(seconds));
             let ops = scaler
                 .decide(&state, moment(seconds))
                 .into_iter()

@@ -278,6 +278,8 @@ fn edits() -> Vec<(&'static str, Edit)> {
         behavior: [],
         source: [],
         confidential: [|s| s.confidential = vec!["2".to_string()].into()],
+        // The model of this test has no held or queued requests.
+        demand: [],
         // Only jobs have these, and jobs take no requests.
         job: [],
         cron: [],

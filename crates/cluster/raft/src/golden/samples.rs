@@ -94,6 +94,9 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
         "min_ready": 3000, "progress_deadline": 600_000,
     });
     spec.update = record(json!({ "window": limits }));
+    spec.demand =
+        record(json!({ "sleep_after": 60_000, "max_concurrency": 4, "queue_size": 16, "queue_timeout": 5_000 }));
+    spec.autoscale = record(json!({ "min": 0, "max": 3, "concurrency": 2, "scale_down_after": 30_000 }));
     spec.rollback.clone_from(&spec.update);
     let placement = json!({
         "alternatives": [{"constraints": ["node.labels.disk==ssd"]}],
@@ -423,6 +426,11 @@ pub fn objects() -> Vec<Object> {
             "key": "4f2a9c1e0b7d3", "kind": LocalKind::Named, "name": "shop_logs", "node": NODE, "user": qualified(),
             "pinned": true, "used": true, "deleted_at": AT,
         })))),
+        Object::Machine(Box::new(record(json!({
+            "id": NODE, "name": "workers-1", "pool": "workers", "phase": "joining", "since": AT,
+            "template": { "labels": { "gantry.pool": "workers" }, "arch": "amd64", "cpu": 4000, "memory": 1 << 30 },
+            "tokens": [gantry_model::TokenId(1)], "retry_at": AT, "failure": "the quota is exceeded", "written_path": "/srv/data",
+        })))),
         Object::BackupSeries(Box::new(record(json!({
             "location": "/srv/backups", "volume": "shop_data", "repository": "5f1c", "namespace": "shop", "secret": "restic",
             "node": NODE,
@@ -519,6 +527,7 @@ fn operations() -> Vec<Op> {
         observe(2),
         Op::EnableTraffic { replica },
         Op::MarkWatched { replica },
+        Op::ClearRelocation { replica },
         Op::Transfer {
             replica: ReplicaId(u64::MAX),
             service: ServiceId(u64::MAX),

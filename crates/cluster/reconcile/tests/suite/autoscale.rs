@@ -1,10 +1,10 @@
-//! Autoscaling by metrics and schedules.
+//! Autoscaling by usage as in Kubernetes, and by schedules.
 
 use std::collections::BTreeMap;
 
-use gantry_model::spec::{Autoscale, Mode, RolloutStrategy, ScaleTarget, ScheduledBounds, Usage};
+use gantry_model::spec::{Autoscale, Mode, RolloutStrategy, ScaleTarget, ScalingAlgorithm, ScheduledBounds, Usage};
 use gantry_model::{ByteSize, DurationMs, MilliCpu, ServiceId, Timestamp};
-use gantry_reconcile::{Load, SCALE_DOWN_WINDOW, ScaleClocks, ScaleHistory};
+use gantry_reconcile::{SCALE_DOWN_WINDOW, ScaleClocks, ScaleHistory};
 
 use crate::world::World;
 use crate::world::users::replicated;
@@ -46,11 +46,6 @@ impl Fixture {
     /// Advances by `later_s` seconds and runs the autoscaler, with `known` serving replicas each reporting `cpu`
     /// millicores.
     fn step(&mut self, later_s: u64, cpu: u64, known: usize) -> Option<(u32, String)> {
-        self.step_with_requests(later_s, cpu, known, 0)
-    }
-
-    /// Like `step`, with a request rate per second.
-    fn step_with_requests(&mut self, later_s: u64, cpu: u64, known: usize, requests: u64) -> Option<(u32, String)> {
         self.clock += later_s * 1000;
         let usage = Usage {
             cpu: MilliCpu(cpu),
@@ -63,11 +58,8 @@ impl Fixture {
             monotonic: DurationMs(self.clock),
         };
         let service = self.world.state.service(self.service).expect("the service").clone();
-        let load = Load {
-            usage: &|id| metrics.get(&id).copied(),
-            requests_milli: requests * 1000,
-        };
-        let scaling = self.history.step(&self.world.state, &service, load, moment)?;
+        let usage = |id| metrics.get(&id).copied();
+        let scaling = self.history.step(&self.world.state, &service, &usage, moment)?;
         self.world.scale(self.service, scaling.replicas);
         self.world.rounds(6);
         Some((scaling.replicas, scaling.reason))
@@ -79,6 +71,7 @@ fn cpu(percent: u32) -> Autoscale {
         min: 1,
         max: 20,
         cpu: Some(ScaleTarget::Percent(percent)),
+        algorithm: ScalingAlgorithm::Kubernetes,
         ..Autoscale::default()
     }
 }
@@ -174,29 +167,6 @@ fn highest_recommendation_wins() {
 }
 
 #[test]
-fn count_follows_request_rate() {
-    let by_requests = || Autoscale {
-        cpu: None,
-        requests_per_second: Some(100),
-        ..cpu(50)
-    };
-    for (requests, count) in [(430, None), (450, Some(5)), (790, Some(8)), (5000, Some(8))] {
-        let mut fixture = Fixture::new(4, by_requests());
-        let scaled = fixture.step_with_requests(0, 0, 0, requests);
-        assert_eq!(scaled.map(|scaled| scaled.0), count, "{requests}");
-    }
-    let mut fixture = Fixture::new(4, by_requests());
-    let (_, reason) = fixture.step_with_requests(0, 0, 0, 600).expect("it is scaled");
-    assert_eq!(reason, "request rate is at 150 % of the target, 100 per second");
-    // Without requests, it scales to the minimum after the stabilization window.
-    let mut counts = Vec::new();
-    for _ in 0..100 {
-        counts.extend(fixture.step_with_requests(5, 0, 0, 0).map(|scaled| scaled.0));
-    }
-    assert_eq!(counts.last(), Some(&1), "{counts:?}");
-}
-
-#[test]
 fn bounds_follow_schedule() {
     let from = |schedule: &str, min, max| ScheduledBounds {
         from: schedule.parse().expect("a schedule"),
@@ -243,22 +213,12 @@ fn reason_names_metric_at_upper_bound() {
 }
 
 #[test]
-fn scales_to_zero_only_with_request_rate_target() {
+fn usage_never_scales_to_zero() {
     let mut fixture = Fixture::new(2, Autoscale { min: 0, ..cpu(50) });
     for _ in 0..3 {
         fixture.step(301, 0, 2);
     }
     assert_eq!(fixture.count(), 1, "its usage could never rise again");
-
-    let by_requests = Autoscale {
-        min: 0,
-        cpu: None,
-        requests_per_second: Some(10),
-        ..cpu(50)
-    };
-    let mut fixture = Fixture::new(0, by_requests);
-    fixture.step_with_requests(0, 0, 0, 10);
-    assert_eq!(fixture.count(), 1);
 }
 
 #[test]

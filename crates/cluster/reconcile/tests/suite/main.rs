@@ -6,6 +6,7 @@ mod changed_replicas;
 mod conditions;
 mod cron;
 mod data;
+mod demand;
 mod depends;
 mod devices;
 mod drains;

@@ -95,6 +95,7 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
             replica: ReplicaId(id),
             request: reason.map(|reason| Box::new(RelocationRequest::new(RelocationCause::Balance, reason))),
         }),
+        1 => id().prop_map(|id| Op::ClearRelocation { replica: ReplicaId(id) }),
         1 => (id(), explanation()).prop_map(|(id, explanation)| Op::Explain { replica: ReplicaId(id), explanation }),
         2 => (image(), id()).prop_map(|(image, node)| Op::AddImageLocation { image: Box::new(image), node: NodeId(node) }),
         2 => (id(), id()).prop_map(|(image, node)| Op::RemoveImageLocation { digest: digest(image), node: NodeId(node) }),

@@ -87,9 +87,6 @@ pub struct FrontendIngress {
     /// The traffic split during a canary rollout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub split: Option<TrafficSplit>,
-    /// Whether to report request counts to the leader, which autoscales the service on them.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_counted: bool,
     /// Responses to ACME HTTP-01 challenges, by token (RFC 8555, 8.3).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub challenges: BTreeMap<String, String>,

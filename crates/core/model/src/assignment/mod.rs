@@ -34,6 +34,10 @@ use crate::{
 /// name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "item", rename_all = "snake_case")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "entries are only in this form while they are sent or saved"
+)]
 pub enum Assignment {
     /// The agent's own node.
     Node(NodeAssignment),
@@ -136,6 +140,9 @@ pub struct NodeAssignment {
     /// The volumes of services that a recovery has yet to reconcile. `volume prune` keeps them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unverified_volumes: Vec<String>,
+    /// The node's volumes that a service which can sleep needs at its next wake-up, each with that service as `NAMESPACE/NAME`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sleeping_volumes: BTreeMap<String, String>,
     /// The images that replicas will soon need here.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub images_to_prepare: Vec<crate::object::ImageRequest>,
@@ -364,6 +371,9 @@ pub struct FrontendAssignment {
     /// Its floating address, at which `ports` publishes the ports of the virtual IPs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub floating: Option<Arc<FloatingAddress>>,
+    /// Set if it leads to a service that sleeps, scales on demand or limits its concurrent requests.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub demand: Option<Box<crate::demand::DemandPolicy>>,
 }
 
 /// The exceptions to the isolation between a frontend's replicas and the nodes. The default makes none.
@@ -557,6 +567,7 @@ impl FrontendAssignment {
             policies,
             node_access,
             floating,
+            demand,
         } = other;
         (&self.id, &self.namespace, &self.name) == (id, namespace, name)
             && (&self.endpoint_mode, &self.balance, &self.networks) == (endpoint_mode, balance, networks)
@@ -564,6 +575,7 @@ impl FrontendAssignment {
             && (&self.vip_ports, &self.has_selector, &self.one_off_of) == (vip_ports, has_selector, one_off_of)
             && (&self.target_overrides, &self.external_name) == (target_overrides, external_name)
             && (&self.policies, &self.node_access, &self.floating) == (policies, node_access, floating)
+            && self.demand == *demand
     }
 
     /// Applies a delta.

@@ -7,6 +7,7 @@ mod identity;
 mod image;
 mod ingress_nodes;
 mod keys;
+mod machine;
 mod meta;
 mod node;
 mod preparation;
@@ -41,6 +42,7 @@ pub use identity::{IdentityRecord, Revocation, RevocationList};
 pub use image::{BlobRef, ImageRecord, LocalImage, ManifestKind, ManifestMetadata, TagRecord};
 pub use ingress_nodes::IngressNodes;
 pub use keys::{CaRotation, ClusterKeys, KeyPolicy, RootCertificate, UnlockKey};
+pub use machine::{LABEL_MACHINE_POOL, Machine, MachinePhase, MachineTemplate};
 pub use node::{
     Availability, LABEL_CAPACITY, LABEL_INGRESS, LABEL_OVERCOMMIT, LABEL_RESERVED, LABEL_TAINT,
     LABEL_TRUSTED_FOR_IMAGES, LABEL_ZONE, Node, NodeFacts, NodeLabelError, NodeStatus, check_label,

@@ -131,6 +131,21 @@ impl Service {
         ObjectRef::service(&self.namespace, &self.name)
     }
 
+    /// Returns whether demand starts it again whenever it sleeps. That ends when a user stops or deletes it, or scales it to zero.
+    #[must_use]
+    pub fn can_sleep(&self) -> bool {
+        let is_off = self.deleting
+            || self.suspension == Some(Suspension::Stopped)
+            || (self.spec.mode.slots() == Some(0) && self.spec.autoscale.is_none());
+        !is_off && (self.spec.sleep_after().is_some() || self.is_asleep())
+    }
+
+    /// Returns whether it is asleep, or about to be.
+    #[must_use]
+    pub const fn is_asleep(&self) -> bool {
+        matches!(self.suspension, Some(Suspension::Idle | Suspension::Asleep))
+    }
+
     /// Returns whether it has the [`ANNOTATION_SCALED`].
     #[must_use]
     pub fn is_scaled(&self) -> bool {
@@ -249,6 +264,10 @@ pub enum Suspension {
     Stopped,
     /// A user has started it again, and it waits for the conditions of `depends_on`.
     Starting,
+    /// It has had no demand. Nodes hold new requests, and its replicas keep running until all of them do.
+    Idle,
+    /// Its replicas are stopped until the next request or connection.
+    Asleep,
 }
 
 static_default!(JobStatus);

@@ -140,6 +140,8 @@ pub enum ConditionReason {
     OutOfMemory,
     /// A ready replica serves without a container that has failed.
     ContainerFailed,
+    /// The service has no replica until the next request or connection.
+    Asleep,
 }
 
 impl ServiceCondition {
@@ -169,6 +171,19 @@ impl ServiceStatus {
     pub fn is_converged(&self) -> bool {
         self.condition(ConditionKind::Converged)
             .is_some_and(|condition| condition.holds)
+    }
+
+    /// Returns whether this replica has stopped because the service sleeps, and the service still does.
+    #[must_use]
+    pub fn is_asleep_with(&self, replica: &Replica) -> bool {
+        self.is_asleep() && replica.desired_reason.is(super::StopCause::Asleep) && replica.observed.phase.is_terminal()
+    }
+
+    /// Returns whether the service sleeps.
+    #[must_use]
+    pub fn is_asleep(&self) -> bool {
+        let converged = self.condition(ConditionKind::Converged);
+        converged.is_some_and(|condition| condition.reason == ConditionReason::Asleep)
     }
 
     /// Returns the `Degraded` condition if it takes a user to resolve it.

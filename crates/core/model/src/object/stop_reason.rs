@@ -37,6 +37,8 @@ pub enum StopCause {
     Tainted,
     /// The replica's job has ended without it.
     JobEnded,
+    /// The service had no demand, and went to sleep.
+    Asleep,
 }
 
 /// Why the leader wants a replica stopped; empty by default. Pointer-sized, because every replica holds one.

@@ -1,4 +1,4 @@
-//! Autoscaling: the replica count follows resource usage and a schedule.
+//! Autoscaling: the replica count follows demand, resource usage and a schedule.
 
 use std::fmt;
 use std::str::FromStr;
@@ -31,12 +31,32 @@ pub struct Autoscale {
     /// Target average requests per second per replica, over the ingress of all nodes; at least 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<u32>,
+    /// Target average number of requests in progress per replica, or of open connections if no ingress rule leads to the service; at least 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub concurrency: Option<u32>,
+    /// How the count follows the targets.
+    #[serde(default)]
+    pub algorithm: ScalingAlgorithm,
+    /// For [`ScalingAlgorithm::Demand`], how long the demand must stay lower before replicas are removed; 2 minutes if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scale_down_after: Option<DurationMs>,
     /// Scheduled overrides of the bounds; the most recently started one applies.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub schedule: Vec<ScheduledBounds>,
-    /// Replaces the default pace of scaling.
+    /// For [`ScalingAlgorithm::Kubernetes`], replaces the default pace of scaling.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub behavior: Option<ScalingBehavior>,
+}
+
+/// How an autoscaler derives the replica count from its targets.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ScalingAlgorithm {
+    /// Follows arriving load: scales out at once and in one step, and scales in slowly.
+    #[default]
+    Demand,
+    /// That of a HorizontalPodAutoscaler: follows usage at intervals, and in limited steps.
+    Kubernetes,
 }
 
 /// The pace of scaling in both directions, as in the `behavior` of a HorizontalPodAutoscaler.
@@ -118,7 +138,7 @@ impl Autoscale {
     /// Returns whether the count depends on metrics and not only on the schedule.
     #[must_use]
     pub const fn uses_metrics(&self) -> bool {
-        self.uses_replica_metrics() || self.requests_per_second.is_some()
+        self.uses_replica_metrics() || self.requests_per_second.is_some() || self.concurrency.is_some()
     }
 
     /// Returns whether agents must measure the service's replicas.

@@ -9,6 +9,7 @@ mod build_cache;
 mod confidential;
 mod container;
 mod cron;
+mod demand;
 mod devices;
 mod docker_socket;
 mod environment;
@@ -45,7 +46,8 @@ mod volume_policy;
 
 pub use application::{Application, DataSpec, NetworkSpec, VolumeSpec};
 pub use autoscale::{
-    Autoscale, ScaleTarget, ScaleTargetError, ScalingBehavior, ScalingPolicy, ScalingRules, ScheduledBounds, Usage,
+    Autoscale, ScaleTarget, ScaleTargetError, ScalingAlgorithm, ScalingBehavior, ScalingPolicy, ScalingRules,
+    ScheduledBounds, Usage,
 };
 pub use balance::Balance;
 pub use behavior::{Behavior, Semantics};
@@ -56,6 +58,7 @@ pub use container::{
     ContainerSpec, DeviceSpec, DnsPolicy, NamespaceMode, Ulimit, UlimitError, User, UserNamespace, WritableLayer,
 };
 pub use cron::{Concurrency, CronError, CronSchedule, CronSpec};
+pub use demand::{DemandSpec, QUEUE_SIZE, QUEUE_TIMEOUT, SLEEP_AFTER};
 pub use devices::{DeviceGrant, GPU_KIND, WHOLE_DEVICE, format_devices, is_device, parse_device_fraction};
 pub use environment::{EnvFrom, EnvValue, EnvVar, Environment, Expansion, ServiceLinks, ValueSource, expand_variables};
 pub use gang::{GANG_REPLICAS_MAX, Gang};

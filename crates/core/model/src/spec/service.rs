@@ -8,14 +8,15 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Autoscale, Balance, Behavior, ContainerSpec, CronSpec, DataKind, IngressRule, JobSpec, Join, JoinSource,
-    NamespaceMode, Placement, PolicyRule, PortMode, PortSpec, ReplicaTemplate, RestartPolicy, RolloutEngine, Stateful,
+    Autoscale, Balance, Behavior, ContainerSpec, CronSpec, DataKind, DemandSpec, IngressRule, JobSpec, Join,
+    JoinSource, NamespaceMode, Placement, PolicyRule, PortMode, PortSpec, ReplicaTemplate, RestartPolicy,
+    RolloutEngine, SLEEP_AFTER, ScalingAlgorithm, Stateful,
 };
 use crate::boxed_or_default::static_default;
 use crate::limits::REPLICAS_MAX;
 use crate::net::Ipv4Net;
 use crate::slot::Slot;
-use crate::{BoxedOrDefault, ByteSize, MilliCpu, Name, SmallMap, Text};
+use crate::{BoxedOrDefault, ByteSize, DurationMs, MilliCpu, Name, SmallMap, Text};
 
 /// The desired configuration of a service.
 ///
@@ -103,6 +104,9 @@ pub struct ServiceSpec {
     /// Autoscaling settings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscale: Option<Box<Autoscale>>,
+    /// Sleep, and the limit on concurrent requests.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub demand: BoxedOrDefault<DemandSpec>,
     /// Set if the replicas are not interchangeable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stateful: Option<Stateful>,
@@ -333,6 +337,16 @@ impl ServiceSpec {
     #[must_use]
     pub fn one_off_of(&self) -> Option<&Name> {
         self.job.one_off.as_ref().map(|one_off| &one_off.service)
+    }
+
+    /// Returns the idle time after which the service sleeps; `None` if it never does.
+    #[must_use]
+    pub fn sleep_after(&self) -> Option<DurationMs> {
+        let scales_to_zero = self.autoscale.as_deref().is_some_and(|autoscale| {
+            autoscale.min == 0 && autoscale.algorithm == ScalingAlgorithm::Demand && autoscale.uses_metrics()
+        });
+        let sleep_after = self.demand.sleep_after.or(scales_to_zero.then_some(SLEEP_AFTER));
+        sleep_after.filter(|_| matches!(self.mode, Mode::Replicated { .. }))
     }
 }
 

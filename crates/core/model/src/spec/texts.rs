@@ -106,7 +106,7 @@ structs! {
         Hidden: labels;
         Other: mode template image_pull placement restart update rollback endpoint_mode balance ports expose
             external_volumes volume_policies networks host_network policy depends_on restart_generation revisions_kept
-            job cron autoscale stateful ingress behavior source confidential;
+            job cron autoscale demand stateful ingress behavior source confidential;
     }
     UrlRedirect { Hidden: location; Other: pattern status; }
     ValueMatch { Hidden: value; Other: name is_regex; }
@@ -115,7 +115,10 @@ structs! {
     Acme { Other: directory email dns; }
     AcmeDns { Other: secret domain; }
     Affinity { Other: constraint weight; }
-    Autoscale { Other: min max cpu memory cpu_containers memory_containers requests_per_second schedule behavior; }
+    Autoscale {
+        Other: min max cpu memory cpu_containers memory_containers requests_per_second concurrency algorithm
+            scale_down_after schedule behavior;
+    }
     BackendRef { Other: namespace frontend port resolved; }
     BackendTls { Other: server_name trust subject_alt_names client_certificate; }
     Behavior {
@@ -140,6 +143,7 @@ structs! {
     }
     DataMount { Other: source id target uid gid mode items; }
     DataReference { Other: kind name optional; }
+    DemandSpec { Other: sleep_after max_concurrency queue_size queue_timeout; }
     Dependency { Other: condition restart required; }
     DeviceSpec { Other: source target permissions; }
     EnvFrom { Other: source prefix; }
@@ -270,9 +274,9 @@ without_strings! {
     Amount, Balance, CanaryStep, Cidr, Concurrency, ConstraintOp, DataKind, DependencyCondition, DnsPolicy,
     EndpointMode, Expansion, FailureAction, FailureEffect, HostPathType, IndexRange, Ipv4Net, JoinKind, LinkName,
     LogDriverKind, Mode, PolicyPorts, PortMode, Propagation, Protocol, PullPolicy, Rebalance, RegexScope,
-    RestartCondition, Retention, RolloutLimits, ScaleTarget<ByteSize>, ScaleTarget<MilliCpu>, ScalingPolicy, Scheme,
-    Semantics, ServiceAffinityRule, ServiceLinks, StandbyPolicy, Stateful, Strategy, SwapLimit, TaintEffect, Ulimit,
-    UpdateOrder, UpstreamProtocol, UserNamespace, VolumeRule, WritableLayer,
+    RestartCondition, Retention, RolloutLimits, ScaleTarget<ByteSize>, ScaleTarget<MilliCpu>, ScalingAlgorithm,
+    ScalingPolicy, Scheme, Semantics, ServiceAffinityRule, ServiceLinks, StandbyPolicy, Stateful, Strategy, SwapLimit,
+    TaintEffect, Ulimit, UpdateOrder, UpstreamProtocol, UserNamespace, VolumeRule, WritableLayer,
 }
 
 impl Classified for String {

@@ -17,13 +17,18 @@ use crate::resource::LabelSelector;
 use crate::slot::Slot;
 use crate::spec::{
     Amount, Autoscale, EndpointMode, GANG_REPLICAS_MAX, LabelAffinity, Mode, NetworkAttachment, PREFERENCES_MAX,
-    Placement, PortSpec, RestartCondition, RolloutEngine, RolloutLimits, RolloutStrategy, ScaleTarget, Semantics,
-    ServiceAffinityRule, ServiceSpec, StartOrder, UpdateConfig, WEIGHT_MAX,
+    Placement, PortSpec, RestartCondition, RolloutEngine, RolloutLimits, RolloutStrategy, ScaleTarget,
+    ScalingAlgorithm, Semantics, ServiceAffinityRule, ServiceSpec, StartOrder, UpdateConfig, WEIGHT_MAX,
 };
 use crate::{ByteSize, MilliCpu, Name, system_ports};
 
 /// Longest window or period of an autoscaler, as in Kubernetes. The leader keeps its decisions in memory for that long.
 const SCALING_PERIOD_MAX: crate::DurationMs = crate::DurationMs::secs(3600);
+
+/// Most requests that may wait for one service on one node. Each holds a connection.
+const QUEUE_SIZE_MAX: u32 = 65_536;
+/// Longest wait of a request for a replica.
+const QUEUE_TIMEOUT_MAX: crate::DurationMs = crate::DurationMs::secs(600);
 
 /// Maximum number of affinities, and of spreads, by label. Each visits the replicas that it may select for every placement.
 const LABEL_RULES_MAX: usize = 32;
@@ -57,6 +62,7 @@ pub(super) fn check_service(at: Field<'_>, spec: &ServiceSpec) {
     if let Some(scaling) = &spec.autoscale {
         autoscale(at.key("autoscale"), scaling, spec.mode);
     }
+    demand(at.key("demand"), spec);
     check_service_rules(at.key("ingress"), &spec.ingress);
     check_volume_policies(at.key("volume_policies"), spec);
     at.key("restart_generation")
@@ -466,6 +472,69 @@ fn autoscale(at: Field<'_>, autoscale: &Autoscale, mode: Mode) {
     target(at.key("memory"), autoscale.memory, ByteSize(1)..=SIZE_MAX);
     at.key("requests_per_second")
         .within(autoscale.requests_per_second, 1..=u32::MAX);
+    at.key("concurrency").within(autoscale.concurrency, 1..=u32::MAX);
+    at.key("scale_down_after")
+        .at_most(autoscale.scale_down_after, SCALING_PERIOD_MAX);
+    let follows_demand = autoscale.requests_per_second.is_some()
+        || autoscale.concurrency.is_some()
+        || autoscale.scale_down_after.is_some();
+    match autoscale.algorithm {
+        ScalingAlgorithm::Demand if autoscale.behavior.is_some() => {
+            at.key("behavior")
+                .reject("only the algorithm of Kubernetes has a behavior");
+        }
+        ScalingAlgorithm::Kubernetes if follows_demand => at
+            .key("algorithm")
+            .reject("that of Kubernetes supports neither requests_per_second, concurrency nor scale_down_after"),
+        ScalingAlgorithm::Demand | ScalingAlgorithm::Kubernetes => {}
+    }
+}
+
+fn demand(at: Field<'_>, spec: &ServiceSpec) {
+    let demand = &spec.demand;
+    let second = crate::DurationMs::secs(1);
+    at.key("sleep_after")
+        .within(demand.sleep_after, second..=crate::limits::DURATION_MAX);
+    at.key("max_concurrency").within(demand.max_concurrency, 1..=u32::MAX);
+    at.key("queue_size").within(demand.queue_size, 1..=QUEUE_SIZE_MAX);
+    at.key("queue_timeout")
+        .within(demand.queue_timeout, crate::DurationMs(1)..=QUEUE_TIMEOUT_MAX);
+    if demand.sleep_after.is_some() && !matches!(spec.mode, Mode::Replicated { .. }) {
+        at.key("sleep_after").reject("only a replicated service can sleep");
+    }
+    let counts_connections =
+        spec.ingress.is_empty() && spec.autoscale.as_ref().is_some_and(|scale| scale.concurrency.is_some());
+    if let Some((reason, hint)) = direct_access(spec) {
+        if spec.sleep_after().is_some() {
+            at.key("sleep_after").reject_with(
+                format_args!("the service cannot sleep or scale to zero, because {reason}"),
+                hint,
+            );
+        } else if counts_connections {
+            at.reject_with(
+                format_args!("its connections cannot be counted, because {reason}"),
+                hint,
+            );
+        }
+    }
+}
+
+/// Returns how clients bypass the virtual IPs and published ports, at which nodes count and hold connections, and the remedy.
+fn direct_access(spec: &ServiceSpec) -> Option<(&'static str, &'static str)> {
+    if spec.host_network {
+        Some((
+            "it uses the network of its node",
+            "attach it to a network, and publish its ports",
+        ))
+    } else if spec.ports.iter().any(|port| port.mode == crate::spec::PortMode::Host) {
+        Some(("it publishes a port in host mode", "publish the port in ingress mode"))
+    } else if spec.endpoint_mode == EndpointMode::Dnsrr {
+        Some(("its name resolves to its replicas", "use endpoint_mode: vip"))
+    } else if spec.networks.is_empty() && spec.endpoint_mode == EndpointMode::Vip {
+        Some(("it has no network of its own", "attach it to a network"))
+    } else {
+        None
+    }
 }
 
 fn target<T>(at: Field<'_>, target: Option<ScaleTarget<T>>, range: std::ops::RangeInclusive<T>)

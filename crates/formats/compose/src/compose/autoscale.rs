@@ -1,10 +1,15 @@
-//! `x-gantry: {autoscale: …}` of a service: replica bounds, targets and scheduled bounds.
+//! `x-gantry: {autoscale: …}` of a service: replica bounds, targets and scheduled bounds. Also `sleep_after`, `max_concurrency` and
+//! `queue`.
 
-use gantry_model::spec::{Autoscale, Mode, ScaleTarget, ScheduledBounds, ServiceSpec};
+use gantry_model::MilliCpu;
+use gantry_model::spec::{Autoscale, DemandSpec, Mode, ScaleTarget, ScheduledBounds, ServiceSpec};
 
 use super::keys;
 use super::scalar::{count, integer, parsed, time_zone};
 use crate::yaml::cursor::Cursor;
+
+/// A CPU target from this size on is more likely a percentage without its sign.
+const PERCENTAGE_LIKE_CPU: MilliCpu = MilliCpu::cores(20);
 
 /// Reads the autoscaling policy and clamps the initial replica count to its bounds.
 pub(crate) fn autoscale(at: &Cursor<'_>, spec: &mut ServiceSpec) -> Option<Autoscale> {
@@ -27,22 +32,36 @@ pub(crate) fn autoscale(at: &Cursor<'_>, spec: &mut ServiceSpec) -> Option<Autos
             spec.template.first().resources.memory_reservation.0 > 0,
             "memory",
         ),
-        requests_per_second: at.read("requests_per_second", |at| {
-            u32::try_from(integer(at, 1, i64::from(u32::MAX))?).ok()
-        }),
+        requests_per_second: at.read("requests_per_second", positive),
+        concurrency: at.read("concurrency", positive),
+        scale_down_after: at.read("scale_down_after", parsed),
         schedule: at
             .get("schedule")
             .map(|list| list.items().iter().filter_map(scheduled).collect())
             .unwrap_or_default(),
         ..Autoscale::default()
     };
-    let has_target = ["cpu", "memory", "requests_per_second"]
+    if let Some((target, ScaleTarget::Each(cpu))) = at.get("cpu").zip(autoscale.cpu)
+        && cpu >= PERCENTAGE_LIKE_CPU
+    {
+        target.warn_with(
+            format!("this is {cpu} cores per replica"),
+            format!("for a percentage, write {cpu}%"),
+        );
+    }
+    let has_target = ["cpu", "memory", "requests_per_second", "concurrency"]
         .iter()
         .any(|key| at.get(key).is_some());
     if !has_target && autoscale.schedule.is_empty() {
         at.error_key(
             "no scaling target or schedule specified",
-            Some("add cpu: 70%, memory: 80%, requests_per_second: 100, or a schedule".to_string()),
+            Some("add cpu: 70%, memory: 80%, requests_per_second: 100, concurrency: 10, or a schedule".to_string()),
+        );
+    }
+    if let Some(delay) = at.get("scale_down_after").filter(|_| !has_target) {
+        delay.error_with(
+            "it has no effect without a scaling target",
+            "remove it; a schedule applies at once",
         );
     }
     spec.mode = Mode::Replicated {
@@ -51,33 +70,59 @@ pub(crate) fn autoscale(at: &Cursor<'_>, spec: &mut ServiceSpec) -> Option<Autos
     Some(autoscale)
 }
 
-/// Checks that the services that scale on requests have ingress rules, because only the ingress counts requests.
+/// Reads the settings for idleness and overload from a service's `x-gantry`, after its `autoscale`.
+pub(crate) fn demand(extension: &Cursor<'_>, spec: &mut ServiceSpec) {
+    let queue = extension.get("queue");
+    if let Some(queue) = &queue {
+        queue.check_keys(keys::QUEUE);
+    }
+    let demand = DemandSpec {
+        sleep_after: extension.read("sleep_after", parsed),
+        max_concurrency: extension.read("max_concurrency", positive),
+        queue_size: queue.as_ref().and_then(|queue| queue.read("size", positive)),
+        queue_timeout: queue.as_ref().and_then(|queue| queue.read("timeout", parsed)),
+    };
+    spec.demand = demand.into();
+    let has_cause = ["sleep_after", "max_concurrency"]
+        .iter()
+        .any(|key| extension.get(key).is_some());
+    if let Some(queue) = queue.filter(|_| !has_cause && spec.sleep_after().is_none()) {
+        queue.error_key(
+            "no request of this service ever waits",
+            Some("add max_concurrency or sleep_after".to_string()),
+        );
+    }
+}
+
+fn positive(at: &Cursor<'_>) -> Option<u32> {
+    u32::try_from(integer(at, 1, i64::from(u32::MAX))?).ok()
+}
+
+/// Checks that the services that scale on requests or limit them have ingress rules, because only the ingress sees requests.
 pub(crate) fn check_requests(root: &Cursor<'_>, parsed: &[super::ParsedService]) {
     let Some(services) = root.get("services") else { return };
-    let scaled = parsed.iter().filter(|service| service.spec.autoscale.is_some());
-    for service in scaled {
-        if let Some(at) = services.get(service.name.as_str()) {
-            check_counted(&at, &service.spec);
+    let has_settings = |spec: &ServiceSpec| spec.autoscale.is_some() || spec.demand.max_concurrency.is_some();
+    for service in parsed
+        .iter()
+        .filter(|service| service.spec.ingress.is_empty() && has_settings(&service.spec))
+    {
+        if let Some(at) = services.get(service.name.as_str())
+            && let Some(extension) = at.get("x-gantry")
+        {
+            reject_request_settings(&extension);
         }
     }
 }
 
-fn check_counted(service: &Cursor<'_>, spec: &ServiceSpec) {
-    let by_requests = spec
-        .autoscale
-        .as_ref()
-        .is_some_and(|item| item.requests_per_second.is_some());
-    if !by_requests || !spec.ingress.is_empty() {
-        return;
+fn reject_request_settings(extension: &Cursor<'_>) {
+    if let Some(autoscale) = extension.get("autoscale")
+        && let Some(at) = autoscale.get("requests_per_second")
+    {
+        at.error_with("only requests through the ingress are counted", "add x-gantry.ingress");
     }
-    service.read("x-gantry", |extension| {
-        extension.read("autoscale", |at| {
-            at.read("requests_per_second", |at| {
-                at.error_with("only requests through the ingress are counted", "add x-gantry.ingress");
-                Some(())
-            })
-        })
-    });
+    if let Some(at) = extension.get("max_concurrency") {
+        at.error_with("only requests through the ingress are limited", "add x-gantry.ingress");
+    }
 }
 
 /// Reads `min` (default 1) and `max`.

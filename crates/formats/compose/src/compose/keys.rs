@@ -433,6 +433,9 @@ pub(crate) const X_GANTRY: &[Key] = &[
     ("stateful", Supported),
     ("policy", Supported),
     ("autoscale", Supported),
+    ("sleep_after", Supported),
+    ("max_concurrency", Supported),
+    ("queue", Supported),
     ("ingress", Supported),
     ("traefik_labels", Supported),
     ("balance", Supported),
@@ -545,8 +548,11 @@ pub(crate) const AUTOSCALE: &[Key] = &[
     ("cpu", Supported),
     ("memory", Supported),
     ("requests_per_second", Supported),
+    ("concurrency", Supported),
+    ("scale_down_after", Supported),
     ("schedule", Supported),
 ];
+pub(crate) const QUEUE: &[Key] = &[("size", Supported), ("timeout", Supported)];
 pub(crate) const AUTOSCALE_SCHEDULE: &[Key] = &[
     ("from", Supported),
     ("time_zone", Supported),

@@ -61,6 +61,14 @@ const SOURCES: &[(&str, &[&str])] = &[
     ("job", &["x-gantry.job"]),
     ("cron", &["x-gantry.cron"]),
     ("autoscale", &["x-gantry.autoscale"]),
+    (
+        "demand.sleep_after",
+        &["x-gantry.sleep_after", "x-gantry.autoscale.min"],
+    ),
+    ("demand.max_concurrency", &["x-gantry.max_concurrency"]),
+    ("demand.queue_size", &["x-gantry.queue.size"]),
+    ("demand.queue_timeout", &["x-gantry.queue.timeout"]),
+    ("demand", &["x-gantry.autoscale.concurrency"]),
     ("ingress", &["x-gantry.ingress"]),
 ];
 

@@ -38,6 +38,7 @@ pub(crate) fn extend(extension: &Cursor<'_>, spec: &mut ServiceSpec) {
     if let Some(at) = extension.get("autoscale") {
         spec.autoscale = autoscale::autoscale(&at, spec).map(Box::new);
     }
+    autoscale::demand(extension, spec);
 }
 
 fn rollout(at: &Cursor<'_>, spec: &mut ServiceSpec) {

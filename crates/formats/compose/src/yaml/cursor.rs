@@ -11,7 +11,7 @@ use crate::diagnostic::{Position, Sink, Site};
 use crate::files::{NoFiles, USE_CLI};
 
 /// Maximum number of valid keys listed in a hint.
-const LISTED_MAX: usize = 20;
+const LISTED_MAX: usize = 24;
 
 /// A node, its path, and the diagnostic sink.
 #[derive(Clone, Copy)]

@@ -113,6 +113,59 @@ fn autoscale_bounds_and_targets_are_read() {
 }
 
 #[test]
+fn sleep_and_limits_on_requests_are_read() {
+    let spec = service(
+        "x-gantry: {ingress: {host: a.test, port: 80}, sleep_after: 15m, max_concurrency: 8, queue: {size: 5, timeout: 2s}}",
+    );
+    assert_eq!(spec.sleep_after(), Some(DurationMs::secs(900)));
+    assert_eq!(
+        (spec.demand.max_concurrency, spec.demand.queue_size),
+        (Some(8), Some(5))
+    );
+    assert_eq!(spec.demand.queue_timeout, Some(DurationMs::secs(2)));
+    let to_zero = service("x-gantry: {autoscale: {min: 0, max: 3, cpu: 0.5}}");
+    assert_eq!(to_zero.sleep_after(), Some(DurationMs::secs(300)));
+}
+
+#[test]
+fn settings_for_demand_that_cannot_work_are_rejected() {
+    for (fields, message) in [
+        ("x-gantry: {sleep_after: 0s}", "x-gantry.sleep_after: invalid value 0s"),
+        (
+            "x-gantry: {autoscale: {max: 3, cpu: 70}}",
+            "x-gantry.autoscale.cpu: this is 70 cores per replica",
+        ),
+        (
+            "x-gantry: {max_concurrency: 2}",
+            "x-gantry.max_concurrency: only requests through the ingress",
+        ),
+        (
+            "x-gantry: {queue: {size: 2}}",
+            "x-gantry.queue: no request of this service ever waits",
+        ),
+        (
+            "x-gantry: {sleep_after: 1m, queue: {timeout: 1h}}",
+            "x-gantry.queue.timeout: invalid value 1h",
+        ),
+        (
+            "deploy: {mode: global}\nx-gantry: {sleep_after: 1m}",
+            "x-gantry.sleep_after: only a replicated service can sleep",
+        ),
+        (
+            "network_mode: host\nx-gantry: {sleep_after: 1m}",
+            "x-gantry.sleep_after: the service cannot sleep or scale to zero, because it uses the network of its node",
+        ),
+        (
+            "deploy: {endpoint_mode: dnsrr}\nx-gantry: {autoscale: {min: 0, max: 2, concurrency: 5}}",
+            "x-gantry.autoscale.min: the service cannot sleep or scale to zero, because its name resolves to its replicas",
+        ),
+    ] {
+        let found = first_diagnostic(fields);
+        assert!(found.starts_with(message), "{fields}: {found}");
+    }
+}
+
+#[test]
 fn a_job_has_limits_and_indexes() {
     let job = service(
         "deploy: {mode: replicated-job, replicas: 2}\nx-gantry:\n  job: {completions: 10, indexed: true, backoff_limit: 6, deadline: 1h, ttl: 1h30m}",

@@ -17,7 +17,11 @@ pub(super) fn of(kind: KubeKind, row: &Row<'_>) -> Option<Value> {
     let names = row.each(containers, "name");
     let images = row.each(containers, "image");
     let status = |field: &str| row.object["status"][field].as_i64().unwrap_or_default();
-    let ready = || format!("{}/{}", status("readyReplicas"), row.number("spec.replicas"));
+    let is_asleep = |condition: &Value| condition.text("type") == "Asleep";
+    let ready = || match row.object.items("status.conditions").iter().any(is_asleep) {
+        true => "asleep".to_string(),
+        false => format!("{}/{}", status("readyReplicas"), row.number("spec.replicas")),
+    };
     let mut cells: Vec<Value> = match kind {
         KubeKind::Pod => return Some(pod::cells(row)),
         KubeKind::HorizontalPodAutoscaler => return Some(autoscaler(row)),

@@ -58,6 +58,7 @@ pub(super) fn configure(write: &mut Write<'_>, namespace: &str, target: (KubeKin
         cpu_containers: cpu_containers.unwrap_or_default(),
         memory_containers: memory_containers.unwrap_or_default(),
         behavior: behavior(autoscaler),
+        algorithm: gantry_model::spec::ScalingAlgorithm::Kubernetes,
         ..Autoscale::default()
     };
     if settings.uses_metrics() {

@@ -4,6 +4,7 @@
 //! without such an owner, as from a Compose file or a CronJob, is itself a view.
 
 mod cron_runs;
+mod demand;
 mod history;
 mod host_access;
 pub(crate) mod injection;

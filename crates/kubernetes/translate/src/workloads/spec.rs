@@ -34,6 +34,18 @@ impl Workload<'_> {
             KubeKind::Job | KubeKind::CronJob => self.translate_job(write)?,
             _ => self.controller(write)?,
         };
+        let can_sleep = matches!(kind, KubeKind::Deployment | KubeKind::StatefulSet);
+        if can_sleep {
+            let settings = super::demand::settings(self.object);
+            spec.demand = settings
+                .map_err(|error| Status::invalid(self.resource, self.name(), &[error]))?
+                .into();
+        }
+        if super::demand::is_annotated(self.object.at("spec.template"))
+            || (!can_sleep && super::demand::is_annotated(self.object))
+        {
+            write.warn("the annotations gantry.io/sleep-after, max-concurrency and queue-* apply only to a Deployment or StatefulSet itself".to_string());
+        }
         crate::policy::configure(write, self.namespace.as_str(), (kind, self.name()), &mut spec);
         Ok(spec)
     }

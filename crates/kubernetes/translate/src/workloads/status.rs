@@ -50,6 +50,12 @@ pub(super) fn of(state: &State, object: &Value, service: Option<&Service>) -> Va
         KubeKind::DaemonSet => daemon_set(progress.counts, progress.available()),
         _ => replica_set(progress.counts.active, progress.counts.ready, progress.available()),
     };
+    if progress.is_asleep() {
+        let message = "The next request or connection starts its pods.";
+        let asleep = json!({"type": "Asleep", "status": "True", "reason": "NoDemand", "message": message});
+        let conditions = [value.items("conditions"), &[asleep]].concat();
+        value.set("conditions", conditions);
+    }
     if !matches!(kind, KubeKind::StatefulSet | KubeKind::DaemonSet) {
         add_replica_failure(&mut value, state, service);
     }
@@ -148,6 +154,10 @@ impl Progress<'_> {
             .is_some_and(|status| status.observed_generation == self.service.generation())
     }
 
+    fn is_asleep(&self) -> bool {
+        self.service.suspension == Some(gantry_model::object::Suspension::Asleep)
+    }
+
     fn is_rolling(&self) -> bool {
         self.service.rollout.as_ref().is_some_and(|rollout| rollout.is_open())
     }
@@ -168,7 +178,13 @@ impl Progress<'_> {
     fn deployment(&self) -> Value {
         let counts = self.counts;
         let available = self.available();
-        let desired = self.service.spec.mode.slots().unwrap_or(0);
+        let desired = self
+            .service
+            .spec
+            .mode
+            .slots()
+            .filter(|_| !self.is_asleep())
+            .unwrap_or(0);
         let mut status = json!({});
         status.set_or_omit("replicas", counts.active);
         status.set_or_omit("updatedReplicas", if self.is_current() { counts.updated } else { 0 });

@@ -33,6 +33,7 @@ mod quotas;
 mod roles;
 mod runtime_classes;
 mod safety;
+mod sleep;
 mod slices;
 mod stateful_sets;
 mod static_volumes;

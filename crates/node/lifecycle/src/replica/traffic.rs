@@ -18,6 +18,9 @@ use crate::container::{Attempt, ContainerMachine};
 /// immediately.
 pub const LISTEN_TIMEOUT: DurationMs = DurationMs(10_000);
 
+/// In a set of ports to wait for, stands for whichever port the program chooses.
+pub const ANY_PORT: u16 = 0;
+
 /// Port-based readiness. It is not persisted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) enum Listening {
@@ -184,6 +187,9 @@ impl Machine {
 /// Formats ports as `port 80` or `ports 80, 443`.
 #[must_use]
 pub fn list_ports(ports: &BTreeSet<u16>) -> String {
+    if ports.contains(&ANY_PORT) {
+        return "any port".to_string();
+    }
     let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
     let noun = if ports.len() == 1 { "port" } else { "ports" };
     format!("{noun} {}", ports.join(", "))

@@ -128,7 +128,6 @@ pub async fn ps(global: &Global, options: &ProjectOptions, args: &PsArgs) -> Out
     let mut shown = BTreeSet::<&str>::new();
     let specs = Vec::from_iter(replicas.iter().map(|replica| replica.effective_spec_in(&revisions)));
     for (replica, spec) in replicas.iter().zip(&specs) {
-        let is_newest = slots.insert((replica.service, replica.slot));
         let Some(service) = services.iter().find(|service| service.id == replica.service) else {
             continue;
         };
@@ -142,6 +141,9 @@ pub async fn ps(global: &Global, options: &ProjectOptions, args: &PsArgs) -> Out
             service,
             replica,
         };
+        // A failed update may have left a newer replica than the one that went to sleep.
+        let is_eligible = row.is_asleep() || !service.is_asleep() || !replica.observed.phase.is_terminal();
+        let is_newest = is_eligible && slots.insert((replica.service, replica.slot));
         let is_current = is_newest && !row.is_scaled_in();
         let is_listed =
             (is_current || !replica.observed.phase.is_terminal()) && (args.all || !service.spec.is_one_off());
@@ -154,7 +156,11 @@ pub async fn ps(global: &Global, options: &ProjectOptions, args: &PsArgs) -> Out
         for guest in std::iter::once(None).chain(guests.map(Some)) {
             row.guest = guest;
             let is_wanted = match states.is_empty() {
-                true => args.all || matches!(row.state(), "running" | "paused" | "restarting" | "unknown"),
+                true => {
+                    args.all
+                        || row.is_asleep()
+                        || matches!(row.state(), "running" | "paused" | "restarting" | "unknown")
+                }
                 false => states.contains(&row.state()),
             };
             let is_named = match args.names.is_empty() {
@@ -265,6 +271,10 @@ impl Row<'_> {
         matches!(self.service.spec.mode, Mode::Replicated { replicas } if index >= Some(replicas))
     }
 
+    fn is_asleep(&self) -> bool {
+        self.status.is_some_and(|status| status.is_asleep_with(self.replica))
+    }
+
     fn state(&self) -> &'static str {
         let is_node_down = self.node.is_some_and(|node| node.status == NodeStatus::Down);
         match self.replica.status(is_node_down) {
@@ -336,6 +346,7 @@ impl Row<'_> {
             ("running", health) => format!("Up {up} ({health})"),
             ("paused", _) => format!("Up {up} (Paused)"),
             ("restarting", _) => format!("Restarting ({code}) {ago} ago"),
+            ("exited", _) if self.is_asleep() => format!("Asleep {ago}"),
             ("exited", _) => format!("Exited ({code}) {ago} ago"),
             ("created", _) => "Created".to_string(),
             ("removing", _) => "Removal In Progress".to_string(),

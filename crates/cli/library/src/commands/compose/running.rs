@@ -90,6 +90,11 @@ impl Running {
             None => "is not running".to_string(),
         };
         let object = format!("service {}/{name}", self.global.namespace());
+        if self.service(name).is_some_and(|service| service.is_asleep()) {
+            return Err(
+                ApiError::not_found(object, "is asleep").hint(format!("wake it with `gantry compose start {name}`"))
+            );
+        }
         Err(ApiError::not_found(object, reason).hint("run `gantry compose ps -a` to see its state"))
     }
 }

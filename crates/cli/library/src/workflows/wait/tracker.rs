@@ -204,7 +204,9 @@ impl Tracker {
                 {
                     done.clone()
                 }
-                (None, Progress::Done(_)) if goal == Goal::Started && self.unchanged.contains(name) => {
+                (None, Progress::Done(word))
+                    if goal == Goal::Started && word != super::view::ASLEEP && self.unchanged.contains(name) =>
+                {
                     Progress::Done(if self.view.has_ended(name) { "Exited" } else { "Running" })
                 }
                 (_, progress) => self.settled(name, goal, progress),

@@ -15,6 +15,9 @@ use super::display::Progress;
 use super::seen::{Goal, Seen};
 use crate::workflows::report::meets;
 
+/// The outcome of a service that sleeps.
+pub(super) const ASLEEP: &str = "Asleep";
+
 /// How long a container without a check or a port must run to count as ready. Compose polls at this interval.
 const UNCHECKED_SETTLE_TIME: DurationMs = DurationMs(500);
 
@@ -126,6 +129,9 @@ impl View {
         let service = &seen.service;
         if service.suspension == Some(Suspension::Stopped) {
             return Progress::Failed("was stopped".to_string());
+        }
+        if service.is_asleep() && seen.converged_by() == Some(ConditionReason::Asleep) {
+            return Progress::Done(ASLEEP);
         }
         if self.is_paused(&service.name) {
             return Progress::Failed("is paused".to_string());

@@ -112,6 +112,7 @@ impl<'a> Checker<'a> {
             job: _,
             cron: _,
             autoscale: _,
+            demand: _,
             stateful: _,
             // It names secrets of the service's own namespace; `pulls::keep_tags` restricts the policy.
             image_pull: _,

@@ -46,6 +46,7 @@ pub(super) fn complete(template: &mut Value, spec: &ServiceSpec) {
         // Submitted as an Ingress, and as dry runs with the bounds.
         ingress: _,
         autoscale: _,
+        demand: _,
         // These decide only when replicas start and are replaced. Each revision passes admission.
         update: _,
         rollback: _,

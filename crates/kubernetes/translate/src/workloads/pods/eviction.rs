@@ -129,10 +129,13 @@ fn should_relocate(state: &State, service: &Service, replica: &Replica) -> bool 
         .and_then(|id| state.node(id))
         .is_some_and(|node| !node.is_schedulable());
     let stays = |other: &Replica| other.id != replica.id && other.is_endpoint() && other.relocation_reason().is_none();
+    // An eviction that has failed in this way stops the pod when it is repeated.
+    let earlier = replica.extra.relocation.as_ref();
+    let may_try = earlier.is_none_or(|earlier| earlier.cancelled && earlier.request.cause != RelocationCause::Eviction);
     may_move
         && is_cordoned
         && replica.is_endpoint()
-        && replica.extra.relocation.is_none()
+        && may_try
         && state.nodes().any(Node::is_schedulable)
         && !state.replicas_of(service.id).any(stays)
 }

@@ -19,6 +19,8 @@ use gantry_leader::tasks::garbage;
 use gantry_leader::volumes::deletion::{self, Step};
 use gantry_leader::volumes::renaming;
 use gantry_leader::{Clocks, Controller, MetricSample, NodeInfo, Report, VolatileState, register, report};
+use gantry_model::assignment::{Assignment, AssignmentKey};
+use gantry_model::demand::{DemandPolicy, DemandSample, Flow, UsageSample};
 use gantry_model::object::{ClusterConfig, ClusterRecord, ImageRecord, NodeFacts, Replica, RootCertificate, TagRecord};
 use gantry_model::phase::{Desired, Exit, Observed, Phase};
 use gantry_model::resource::{NamespaceSpec, Quota, Resource, Spec};
@@ -167,6 +169,12 @@ impl Cluster {
     /// Ends a pod that is not restarted in place.
     pub fn exit(&mut self, pod: &str, code: i32) {
         let replica = replica_named(&self.state, "default", pod).expect("the pod exists");
+        self.exit_replica(replica.id, code);
+    }
+
+    /// Like [`Self::exit`], for any replica.
+    pub fn exit_replica(&mut self, id: gantry_model::ReplicaId, code: i32) {
+        let replica = self.state.replica(id).expect("the replica exists");
         let phase = if code == 0 { Phase::Completed } else { Phase::Failed };
         let mut observed = self.observed(replica, phase, false);
         *observed.last_exit = Some(Exit {
@@ -186,11 +194,15 @@ impl Cluster {
 
     /// Lets time pass while every pod reports this usage, and then stores the usage as the leader does periodically.
     pub fn run_with_usage(&mut self, seconds: u64, usage: Option<Usage>) {
+        let sample = usage.map(|usage| UsageSample {
+            usage,
+            ..Default::default()
+        });
         for _ in 0..seconds {
             for sample in self
                 .state
                 .replicas()
-                .filter_map(|replica| Some(MetricSample::Use(replica.id, usage?)))
+                .filter_map(|replica| Some(MetricSample::Use(replica.id, sample?)))
             {
                 self.controller.record_sample(sample, self.env.monotonic());
             }
@@ -200,6 +212,43 @@ impl Cluster {
         self.commit(&gantry_kube_translate::record_usage(&self.state, &self.env, &measured));
         let again = gantry_kube_translate::record_usage(&self.state, &self.env, &measured);
         assert_eq!(again.ops, [], "an unchanged usage is not written");
+    }
+
+    /// Reports the connections that the first node has to a frontend in `default`.
+    pub fn report_connections(&mut self, frontend: &str, connections: Flow) {
+        let sample = MetricSample::Demand {
+            frontend: self.frontend_id(frontend),
+            node: self.state.nodes().next().expect("a node").id,
+            sample: DemandSample {
+                connections,
+                ..DemandSample::default()
+            },
+        };
+        self.controller.record_sample(sample, self.env.monotonic());
+        self.settle();
+    }
+
+    /// Returns how the nodes treat the demand for a frontend in `default`.
+    pub fn demand_policy(&self, frontend: &str) -> Option<DemandPolicy> {
+        let key = AssignmentKey::Frontend(self.frontend_id(frontend));
+        match gantry_leader::dispatch::common_assignment(&self.state, &key)? {
+            Assignment::Frontend(assignment) => assignment.demand.as_deref().copied(),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn frontend_id(&self, name: &str) -> gantry_model::ServiceId {
+        let [namespace, name] = ["default", name].map(|text| Name::new(text).expect("a valid name"));
+        self.state
+            .frontend_named(&namespace, &name)
+            .expect("the frontend exists")
+            .id
+    }
+
+    /// Replaces the controller, as a new leader does.
+    pub fn fail_over(&mut self) {
+        self.controller = Controller::begin(TERM, self.state.clone());
+        self.settle();
     }
 
     /// Scales a service as `gantry scale` does.

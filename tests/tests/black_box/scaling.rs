@@ -1,0 +1,298 @@
+//! Scaling by demand: through overload, to zero and back.
+
+use std::process::{Child, Stdio};
+
+use gantry_tests::{Cluster, ClusterSpec, CommandOutput, FileSystem, Lab, until};
+
+/// `site` is a web server that needs a moment before it listens. Its page `one` takes a second and fails if the replica has another such
+/// request, `stream` sends a line a second, `visits` counts in the container's own files, `saved` in a volume, and `db` asks the service `db`.
+const BASE: &str = r#"
+name: shop
+x-site: &site
+  image: busybox:v1
+  stop_grace_period: 0s
+  environment: { VERSION: "1" }
+  command:
+    - sh
+    - -c
+    - |
+      [ $$VERSION != broken ] || exit 1
+      mkdir -p /www/cgi-bin; cd /www/cgi-bin; echo $$VERSION >../index.html
+      page() { printf '#!/bin/sh\nprintf "Content-Type: text/plain\\r\\n\\r\\n"\n%s\n' "$$2" >$$1; chmod +x $$1; }
+      page one 'mkdir /tmp/busy && sleep 1 && rmdir /tmp/busy && echo alone'
+      page stream 'for line in $$(seq $$QUERY_STRING); do echo $$line; sleep 1; done'
+      page visits 'echo >>/visits; wc -l </visits'
+      page saved 'echo >>/data/visits; wc -l </data/visits'
+      page db 'wget -qO- http://db/cgi-bin/visits'
+      sleep 0.5
+      exec httpd -f -p 80 -h /www
+services:
+"#;
+
+const SLEEPING_WEB: &str = "  web:
+    <<: *site
+    ports: ['8080:80']
+    deploy: { update_config: { monitor: 1s }, rollback_config: { monitor: 0s } }
+    x-gantry: { ingress: { host: web.test, port: 80 }, sleep_after: 2s }
+";
+
+fn shape(servers: usize, agents: usize) -> ClusterSpec {
+    ClusterSpec {
+        servers,
+        agents,
+        lease_s: 20,
+    }
+}
+
+fn start(servers: usize, agents: usize, services: &str) -> Cluster {
+    let cluster = Cluster::start(shape(servers, agents));
+    cluster.import_replicated_busybox();
+    let _ = apply(&cluster, &format!("{BASE}{services}")).ok();
+    cluster
+}
+
+fn apply(cluster: &Cluster, manifest: &str) -> CommandOutput {
+    cluster.gantry(&["apply", "-f", &cluster.manifest("shop.yaml", manifest), "--wait"])
+}
+
+/// Starts one request from the first host to the first node. `target` is what follows the node's address in the URL.
+fn send(cluster: &Cluster, target: &str, options: &[&str]) -> Child {
+    let url = format!("http://{}{target}", Lab::address(&cluster.agents()[0]));
+    let mut command = cluster.lab.command("h1");
+    command.args(["curl", "-fsS", "--noproxy", "*", "-m", "90", "-H", "Host: web.test"]);
+    command
+        .args(options)
+        .arg(url)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    command.spawn().expect("curl is installed")
+}
+
+fn finish(request: Child) -> CommandOutput {
+    CommandOutput::of(&request.wait_with_output().expect("curl ends"))
+}
+
+fn get(cluster: &Cluster, target: &str) -> String {
+    finish(send(cluster, target, &[])).ok().trim().to_string()
+}
+
+fn until_asleep(cluster: &Cluster, service: &str) {
+    until(&format!("{service} is asleep"), || {
+        let replicas = cluster.json(&["ps", "-a"])?;
+        let mut own = replicas.as_array().into_iter().flatten();
+        let runs = own.any(|replica| replica["service_name"] == service && replica["observed"]["phase"] == "running");
+        let why = cluster.gantry(&["explain", service]).out;
+        (!runs && why.contains("asleep until the next request"))
+            .then_some(())
+            .ok_or(why)
+    });
+}
+
+/// Returns the events of the autoscaler that contain a text.
+fn decisions(cluster: &Cluster, text: &str) -> usize {
+    let events = cluster.gantry(&["events", "--since", "1h"]).ok();
+    events
+        .lines()
+        .filter(|line| line.contains("autoscaled") && line.contains(text))
+        .count()
+}
+
+#[test]
+fn overload_is_queued_and_scaled_by_the_requests_that_arrive() {
+    let services = "  web:
+    <<: *site
+    x-gantry:
+      ingress: { host: web.test, port: 80 }
+      max_concurrency: 1
+      drain_timeout: 30s
+      autoscale: { max: 3, requests_per_second: 1, scale_down_after: 5s }
+";
+    let cluster = &start(1, 2, services);
+    until("the first node routes to the replica", || {
+        let answer = finish(send(cluster, "/", &[]));
+        (answer.code == 0).then_some(()).ok_or(answer.err)
+    });
+    // One replica completes only one of them per second, which is on target.
+    let requests: Vec<Child> = (0..20).map(|_| send(cluster, "/cgi-bin/one", &[])).collect();
+    for request in requests {
+        assert_eq!(finish(request).ok(), "alone\n");
+    }
+    assert!(decisions(cluster, "3 replicas: request rate is at") > 0);
+    let _ = cluster.until_ready("web", 1);
+}
+
+#[test]
+fn abandoned_requests_are_demand() {
+    let services = "  web:
+    <<: *site
+    x-gantry: { ingress: { host: web.test, port: 80 }, autoscale: { max: 2, requests_per_second: 1 } }
+";
+    let cluster = &start(1, 1, services);
+    until("requests that get no response scale the service", || {
+        let requests: Vec<Child> = (0..10).map(|_| send(cluster, "/cgi-bin/one", &["-m", "0.5"])).collect();
+        requests.into_iter().for_each(|request| drop(finish(request)));
+        let count = cluster.replicas("web")?.len();
+        (count == 2).then_some(()).ok_or(format!("{count} replicas"))
+    });
+}
+
+#[test]
+fn a_request_or_a_connection_wakes_a_project_and_is_served() {
+    let services = "  web:
+    <<: *site
+    ports: ['8080:80']
+    depends_on: [db]
+    x-gantry: { ingress: { host: web.test, port: 80 }, sleep_after: 2s }
+  db:
+    <<: *site
+    x-gantry: { sleep_after: 1s }
+  client: { image: 'busybox:v1', command: [sleep, '100000'], stop_grace_period: 0s }
+";
+    let cluster = &start(1, 2, services);
+    until_asleep(cluster, "db");
+    for command in [&["ps"][..], &["service", "ls"], &["compose", "-p", "shop", "ps"]] {
+        let shown = cluster.gantry(command).ok().to_lowercase();
+        assert!(
+            shown
+                .lines()
+                .any(|line| line.contains("web") && line.contains("asleep")),
+            "{shown}"
+        );
+    }
+    let probe = finish(send(cluster, "/", &["-A", "kube-probe/1.34"])).ok();
+    let _ = apply(cluster, &format!("{BASE}{services}")).ok();
+    assert_eq!((probe.as_str(), decisions(cluster, "awake")), ("", 0));
+
+    // The database keeps its files while it sleeps.
+    assert_eq!(get(cluster, "/cgi-bin/db"), "1");
+    until_asleep(cluster, "db");
+    assert_eq!(get(cluster, ":8080/cgi-bin/db"), "2");
+    until_asleep(cluster, "db");
+    let visits = cluster.gantry(&["exec", "client", "--", "wget", "-qO-", "http://db/cgi-bin/visits"]);
+    assert_eq!(visits.ok().trim(), "3");
+    assert!(cluster.replicas("web").expect("its replicas").is_empty());
+}
+
+#[test]
+fn the_volume_of_a_sleeping_service_moves_with_a_drain_and_cannot_be_removed() {
+    let services = format!("{SLEEPING_WEB}    volumes: ['data:/data']\nvolumes: {{ data: {{}} }}\n");
+    let cluster = &start(1, 2, &services);
+    assert_eq!(get(cluster, "/cgi-bin/saved"), "1");
+    until_asleep(cluster, "web");
+    let home = cluster.host_of(&cluster.json(&["ps"]).expect("the replicas")[0]);
+    let other = cluster
+        .agents()
+        .into_iter()
+        .find(|node| *node != home)
+        .expect("two nodes");
+    let _ = cluster.gantry(&["node", "drain", &home]).ok();
+    until("the volume has moved", || {
+        let volumes = cluster.gantry(&["volume", "ls", "-q", "--node", &home]).ok();
+        (!volumes.lines().any(|name| name == "shop_data"))
+            .then_some(())
+            .ok_or(volumes)
+    });
+    let _ = cluster.gantry(&["volume", "prune", "-a", "-f", "--node", &other]).ok();
+    let refused = cluster
+        .gantry(&["volume", "rm", "shop_data", "--node", &other])
+        .fails_with(1);
+    assert!(refused.contains("is mounted by service shop/web"), "{refused}");
+    assert_eq!(get(cluster, "/cgi-bin/saved"), "2");
+    let _ = cluster
+        .gantry(&["delete", "-n", "shop", "--all", "--volumes", "--wait"])
+        .ok();
+}
+
+#[test]
+fn a_stream_keeps_its_service_awake() {
+    let cluster = &start(1, 1, &SLEEPING_WEB.replace("sleep_after: 2s", "sleep_after: 1s"));
+    for target in ["/cgi-bin/stream?8", ":8080/cgi-bin/stream?8"] {
+        assert_eq!(get(cluster, target).lines().count(), 8, "{target}");
+    }
+    until_asleep(cluster, "web");
+}
+
+#[test]
+fn requests_that_race_with_the_last_stop_are_served() {
+    let cluster = &start(1, 2, &SLEEPING_WEB.replace("sleep_after: 2s", "sleep_after: 1s"));
+    // The pauses sweep the time in which the service begins to sleep, stops, and has stopped.
+    for step in 0..24 {
+        let target = if step % 2 == 0 {
+            "/cgi-bin/stream?2"
+        } else {
+            ":8080/cgi-bin/stream?2"
+        };
+        let pause = format!("{}", 1.0 + f64::from(step) * 0.4);
+        let _ = cluster.lab.exec("h1", &["sleep", &pause]).ok();
+        assert_eq!(get(cluster, target), "1\n2", "after {pause} s");
+    }
+    assert!(decisions(cluster, "awake") >= 2);
+}
+
+#[test]
+fn a_failover_a_drain_and_a_failed_rollout_at_zero_lose_no_request() {
+    let cluster = &start(3, 3, SLEEPING_WEB);
+    let both = || ["/", ":8080/"].map(|target| send(cluster, target, &[]));
+    let answers = |requests: [Child; 2]| requests.map(|request| finish(request).ok());
+
+    until_asleep(cluster, "web");
+    let leader = cluster.leader();
+    cluster.process("server", &leader).kill();
+    assert_eq!(answers(both()), ["1\n", "1\n"]);
+    cluster.start_server(&leader);
+    cluster.until_servers(3);
+
+    until_asleep(cluster, "web");
+    let replicas = cluster.json(&["ps", "-a"]).expect("the replicas");
+    let home = cluster.host_of(&replicas[0]);
+    let _ = cluster.gantry(&["node", "drain", &home]).ok();
+    assert_eq!(answers(both()), ["1\n", "1\n"]);
+
+    for (version, succeeds) in [("broken", false), ("2", true)] {
+        until_asleep(cluster, "web");
+        let manifest = format!("{BASE}{SLEEPING_WEB}").replace("VERSION: \"1\"", &format!("VERSION: \"{version}\""));
+        let path = cluster.manifest("shop.yaml", &manifest);
+        let _ = cluster.gantry(&["apply", "-f", &path]).ok();
+        let answered = answers(both());
+        if !succeeds {
+            // It does not sleep while the rollout is open.
+            let _ = cluster.gantry(&["service", "rollback", "web", "--wait"]).ok();
+        }
+        assert!(
+            answered
+                .iter()
+                .all(|answer| answer == "1\n" || (succeeds && answer == "2\n")),
+            "{answered:?}"
+        );
+    }
+    until_asleep(cluster, "web");
+    assert_eq!(get(cluster, "/"), "2");
+}
+
+#[test]
+fn a_service_sleeps_through_a_power_cut_and_a_restart_of_its_agent() {
+    let cluster = &Cluster::start_on_disks(shape(1, 1), FileSystem::Ext4);
+    cluster.import_replicated_busybox();
+    let _ = apply(cluster, &format!("{BASE}{SLEEPING_WEB}")).ok();
+    let node = &cluster.agents()[0];
+
+    until_asleep(cluster, "web");
+    cluster.process("agent", node).kill();
+    let requests = ["/", ":8080/"].map(|target| send(cluster, target, &[]));
+    cluster.start_agent(node);
+    assert_eq!(requests.map(|request| finish(request).ok()), ["1\n", "1\n"]);
+
+    until_asleep(cluster, "web");
+    cluster.lab.cut_power(&["h1", node]);
+    for host in ["h1", node] {
+        cluster.power_on(host);
+    }
+    cluster.until_nodes_ready(1);
+    until_asleep(cluster, "web");
+    let answer = finish(send(
+        cluster,
+        "/",
+        &["--retry", "30", "--retry-delay", "1", "--retry-connrefused"],
+    ));
+    assert_eq!(answer.ok(), "1\n");
+}

@@ -68,6 +68,18 @@ pub(super) fn describe_routes(scrape: &mut Scrape, report: &Report, visibility: 
         &routes,
         |route| Some(route.unserved as f64),
     );
+    scrape.counters(
+        "ingress_abandoned_requests",
+        "Requests whose client left before the response",
+        &routes,
+        |route| Some(route.abandoned as f64),
+    );
+    scrape.counters(
+        "ingress_shed_requests",
+        "Requests rejected by a full queue or its timeout",
+        &routes,
+        |route| Some(route.shed as f64),
+    );
     scrape.histograms(
         "ingress_request_duration_seconds",
         "Time to the first byte of a response",
@@ -90,6 +102,8 @@ fn add(sum: &mut RouteReport, route: &RouteReport) {
     }
     sum.retries += route.retries;
     sum.unserved += route.unserved;
+    sum.abandoned += route.abandoned;
+    sum.shed += route.shed;
     sum.total_us += route.total_us;
 }
 

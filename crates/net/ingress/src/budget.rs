@@ -28,6 +28,8 @@ const NAMESPACE_FACTOR: u64 = 3;
 const CLIENT_DIVISOR: u64 = 4;
 /// The uploads of a client may grow up to this fraction, so that its new requests are refused long before its open ones are ended.
 const GROWTH_DIVISOR: u64 = 2;
+/// A queue is short while it takes at most this fraction of its share.
+const SHORT_QUEUE_DIVISOR: u64 = 8;
 /// Large buffers only save system calls, so they are given out only while this fraction of the memory is in use.
 const LARGE_NODE_DIVISOR: u64 = 4;
 /// Likewise for what one client holds.
@@ -118,6 +120,13 @@ impl Usage {
     /// Returns whether the requests that have been admitted may keep this much more.
     pub(crate) const fn may_grow(self, bytes: u64) -> bool {
         bytes <= self.room() && self.client < self.room() / GROWTH_DIVISOR
+    }
+
+    /// Returns whether a request may wait in a queue that takes this much with it. A queue has the share of one client. A client that
+    /// has used half of its own share may join only a short queue, and so keeps room for its requests to other services.
+    pub(crate) const fn may_queue(self, queue_bytes: u64) -> bool {
+        let share = self.room() / CLIENT_DIVISOR;
+        queue_bytes <= share && (self.client <= share / 2 || queue_bytes <= share / SHORT_QUEUE_DIVISOR)
     }
 
     /// Returns whether the namespace has used up its share.

@@ -24,6 +24,7 @@ pub(crate) struct Client {
     pub(crate) tls: Option<Box<TlsClient>>,
     pub(crate) slot: Rc<Slot>,
     pub(crate) activity: Activity,
+    pub(crate) is_http2: Cell<bool>,
 }
 
 /// What a client has sent in its TLS handshake.

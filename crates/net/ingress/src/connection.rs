@@ -87,6 +87,7 @@ async fn identify_and_serve(worker: &Rc<Worker>, arrival: Arrival) -> io::Result
         tls: None,
         slot: arrival.slot,
         activity: Activity::default(),
+        is_http2: false.into(),
     };
     match mode {
         Mode::Http => {
@@ -256,6 +257,7 @@ where
 {
     let limits = &worker.common.limits;
     client.slot.grow(HTTP2_BYTES);
+    client.is_http2.set(true);
     let deliveries = Rc::new(Deliveries::new(&client));
     let service = service_fn(|request: Request<Incoming>| {
         let worker = Rc::clone(worker);

@@ -10,6 +10,7 @@ use gantry_model::net::Cidr;
 
 use crate::access_log::AccessLog;
 use crate::budget::Account;
+use crate::demand::Demand;
 use crate::limits::Limits;
 use crate::protection::ProtectionState;
 use crate::server_tls::ClientPolicy;
@@ -26,6 +27,7 @@ pub(crate) struct Shared {
     /// The policy of the listeners that do not ask for a client certificate.
     pub(crate) any_client: ClientPolicy,
     pub(crate) protection: ProtectionState,
+    pub(crate) demand: Arc<Demand>,
     pub(crate) log: Option<AccessLog>,
     /// Open connections and UDP sessions.
     pub(crate) connections: AtomicU64,

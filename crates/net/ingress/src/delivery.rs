@@ -76,6 +76,11 @@ impl Delivery {
         Ok(())
     }
 
+    /// Returns `None` until the request has been admitted.
+    pub(crate) fn reservation(&self) -> Option<&Reservation> {
+        self.reservation.get()
+    }
+
     /// Reserves more for an admitted request. Returns `false` if its shares have no room.
     pub(crate) fn grow(&self, bytes: u64) -> bool {
         let reservation = self.reservation.get().filter(|own| own.usage().may_grow(bytes));

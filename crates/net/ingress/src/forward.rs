@@ -2,11 +2,12 @@
 //!
 //! | failure | retried |
 //! |---|---|
-//! | the connection could not be established | always: nothing was sent |
+//! | the connection could not be established | always: nothing was sent. For a service that can sleep, until the queue's timeout |
 //! | a keep-alive connection was closed before the request was written | always, without counting as an attempt |
 //! | the connection broke before a response | only safe or idempotent requests without a body (RFC 9110, 9.2.2) |
 //! | the response timed out | never: the request may be in progress |
 
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -14,19 +15,26 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 use std::time::Duration;
 
-use gantry_model::spec::{INGRESS_RETRIES, IngressRule, UpstreamProtocol};
+use gantry_model::spec::{INGRESS_RETRIES, INGRESS_TIMEOUT, IngressRule, UpstreamProtocol};
 use gantry_model::{DurationMs, ReplicaId};
-use hyper::header::{CONTENT_LENGTH, HeaderValue};
-use hyper::{Request, Response, Uri, Version};
+use hyper::body::Body as _;
+use hyper::header::{CONTENT_LENGTH, HeaderValue, RETRY_AFTER};
+use hyper::{Request, Response, StatusCode, Uri, Version};
+use tokio::io::AsyncReadExt as _;
 use tokio::time::Sleep;
 
 use crate::backends::Backend;
+use crate::delivery::Delivery;
 use crate::headers::{self, Outgoing};
 use crate::http1::{Connection, ExchangeError, Timeouts};
+use crate::intake::Intake;
+use crate::leasing::{LeaseError, LeaseRequest, Ticket};
 use crate::limits::Limits;
+use crate::probe::asleep_response;
+use crate::reply::text;
 use crate::request_body::{BodyError, BodyProgress, ClientBody};
 use crate::response_body::{ReplicaBody, ServerBody};
-use crate::routing::BackendHint;
+use crate::transport::Reader;
 use crate::upstream::{ConnectError, Lease, Upstream, micros};
 use crate::with_source;
 use crate::worker::Worker;
@@ -34,14 +42,8 @@ use crate::worker::Worker;
 /// The reason why there is no response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ForwardError {
-    #[error("the rule has changed")]
-    Outdated,
-    #[error("the route has no valid backend")]
-    NoBackend,
-    #[error("no replica is ready")]
-    NoReplica,
-    #[error("the frontend does not have the port of this route")]
-    NoPort,
+    #[error(transparent)]
+    Lease(#[from] LeaseError),
     #[error("no replica is reachable")]
     Unreachable,
     #[error("the TLS handshake with the replica failed")]
@@ -54,6 +56,30 @@ pub(crate) enum ForwardError {
     TimedOut,
     #[error(transparent)]
     Body(BodyError),
+}
+
+impl ForwardError {
+    /// Returns the response for the client.
+    pub(crate) fn response(&self) -> Response<ServerBody> {
+        let status = match self {
+            Self::Lease(LeaseError::Asleep) => return asleep_response(),
+            Self::Lease(LeaseError::NoBackend) => StatusCode::INTERNAL_SERVER_ERROR,
+            Self::Lease(LeaseError::NoReplica | LeaseError::NoPort | LeaseError::Outdated | LeaseError::Shed(_)) => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+            Self::Unreachable | Self::Tls | Self::Forbidden | Self::Broken => StatusCode::BAD_GATEWAY,
+            Self::TimedOut | Self::Lease(LeaseError::TimedOut) => StatusCode::GATEWAY_TIMEOUT,
+            Self::Body(BodyError::TooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::Body(BodyError::TimedOut) => StatusCode::REQUEST_TIMEOUT,
+            Self::Body(BodyError::Aborted) | Self::Lease(LeaseError::Abandoned) => StatusCode::BAD_REQUEST,
+        };
+        let mut response = text(status, &self.to_string());
+        if matches!(self, Self::Lease(LeaseError::NoReplica | LeaseError::Shed(_))) {
+            let headers = response.headers_mut();
+            headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        response
+    }
 }
 
 /// A response whose head has arrived.
@@ -107,10 +133,22 @@ impl Policy {
 pub(crate) struct Forwarding<'a> {
     pub(crate) backend: &'a Backend,
     pub(crate) request: &'a Outgoing<'a>,
+    /// The client's request, which may be another.
+    pub(crate) delivery: &'a Rc<Delivery>,
+    /// Whether the ingress may answer it itself, if it is a health check of a service that is asleep.
+    pub(crate) may_be_probe: bool,
     pub(crate) policy: Policy,
     pub(crate) sticky: Option<ReplicaId>,
     /// Returns whether the request still belongs to the rule with this backend.
     pub(crate) is_current: &'a dyn Fn() -> bool,
+}
+
+/// What the attempts of a request leave behind. It outlasts a change of the rule.
+#[derive(Default)]
+pub(crate) struct History {
+    /// The replicas that have failed.
+    pub(crate) tried: Vec<ReplicaId>,
+    ticket: Ticket,
 }
 
 /// The reason why an attempt failed.
@@ -124,67 +162,77 @@ pub(crate) enum AttemptError {
     Failed(ForwardError),
 }
 
-/// Sends a request of the ingress itself, which has no body. `timeout` covers the whole response.
+/// Sends a request of the ingress itself, which has no body, for a client's `delivery`. `timeout` covers the whole response.
 pub(crate) async fn subrequest(
     worker: &Worker,
     backend: &Backend,
     request: &Outgoing<'_>,
+    delivery: &Rc<Delivery>,
     timeout: Duration,
 ) -> Result<Response<ServerBody>, ForwardError> {
     let policy = Policy {
         retries: INGRESS_RETRIES,
         response_timeout: timeout,
-        attempt_timeout: None,
-        deadline_us: Some((worker.clock)().saturating_add(micros(timeout))),
+        attempt_timeout: Some(timeout),
+        deadline_us: None,
     };
     let forwarding = Forwarding {
         backend,
         request,
+        delivery,
+        may_be_probe: false,
         policy,
         sticky: None,
         is_current: &|| true,
     };
-    let forwarded = forward(worker, &forwarding, &mut ClientBody::Empty, &mut Vec::new()).await?;
+    let forwarded = forward(worker, &forwarding, &mut ClientBody::Empty, &mut History::default()).await?;
     Ok(forwarded.into_response())
 }
 
-/// Sends a request to a replica of a backend, and adds the replicas that it retries after to `tried`. After
-/// [`ForwardError::Outdated`], the body is unread and the request may be sent elsewhere.
+/// Sends a request to a replica of a backend. After [`LeaseError::Outdated`], the body is unread and the request may be sent elsewhere.
 pub(crate) async fn forward(
     worker: &Worker,
     forwarding: &Forwarding<'_>,
     body: &mut ClientBody,
-    tried: &mut Vec<ReplicaId>,
+    history: &mut History,
 ) -> Result<Forwarded, ForwardError> {
-    let Forwarding { backend, request, .. } = *forwarding;
+    let Forwarding {
+        backend,
+        request,
+        policy,
+        ..
+    } = *forwarding;
     let limits = &worker.common.limits;
     let is_retryable = matches!(body, ClientBody::Empty) && request.parts.method.is_idempotent();
     loop {
-        if !(forwarding.is_current)() {
-            return Err(ForwardError::Outdated);
-        }
+        let lease = lease(worker, forwarding, body, history).await?;
         let now_us = (worker.clock)();
-        let time_left = forwarding.policy.time_left(now_us);
+        let time_left = policy.time_left(now_us);
         if time_left == Some(Duration::ZERO) {
             return Err(ForwardError::TimedOut);
         }
-        let hint = BackendHint {
-            sticky: forwarding.sticky,
-            tried,
-            now_us,
+        let upstream = Rc::clone(lease.upstream());
+        let pending = PendingResponse {
+            forwarding,
+            lease: Some(lease),
+            connection: Cell::new(None),
         };
-        let upstream = pick(worker, backend, hint)?;
-        let lease = Lease::new(Rc::clone(&upstream), Rc::clone(&worker.clock), limits.idle_per_replica);
         let attempt = Attempt {
             upstream: &upstream,
             request,
             limits,
-            timeout: forwarding.policy.response_timeout,
+            timeout: policy.response_timeout,
             is_retryable,
             now_us,
+            sent_on: history.ticket.is_limited().then_some(&pending.connection),
         };
         let mut deadline = time_left.map(|left| Box::pin(tokio::time::sleep(left)));
-        let failure = match until(&mut deadline, pin!(attempt.send(body))).await {
+        let result = until(&mut deadline, pin!(attempt.send(body))).await;
+        // This comes before the end of the lease, which passes the replica on to a waiting request.
+        record_health(worker, &upstream, &result);
+        let lease = pending.into_lease();
+        let has_retries = history.tried.len() < policy.retries as usize;
+        match result {
             Ok(response) => {
                 return Ok(Forwarded {
                     response,
@@ -192,35 +240,113 @@ pub(crate) async fn forward(
                     deadline,
                 });
             }
-            Err(failure) => failure,
-        };
-        if matches!(failure, AttemptError::Unreachable(_)) {
-            upstream.cool_down_until((worker.clock)().saturating_add(micros(limits.failure_cooldown)));
-        }
-        let is_last = tried.len() >= forwarding.policy.retries as usize;
-        match failure {
-            AttemptError::Stale => {}
-            AttemptError::Failed(error) => return Err(error),
-            AttemptError::Unreachable(error) if is_last => return Err(error),
-            AttemptError::Lost if is_last || !is_retryable => return Err(ForwardError::Broken),
-            AttemptError::Unreachable(_) | AttemptError::Lost => {
+            Err(AttemptError::Stale) => {}
+            Err(AttemptError::Failed(error)) => return Err(error),
+            Err(AttemptError::Unreachable(ForwardError::Unreachable))
+                if history.ticket.pause_after_refusal(has_retries) =>
+            {
+                history.tried.clear();
+            }
+            Err(AttemptError::Unreachable(error)) if !has_retries => return Err(error),
+            Err(AttemptError::Lost) if !has_retries || !is_retryable => return Err(ForwardError::Broken),
+            Err(AttemptError::Unreachable(_) | AttemptError::Lost) => {
                 backend.stats.retries.fetch_add(1, Relaxed);
-                tried.push(upstream.replica());
+                history.tried.push(upstream.replica());
             }
         }
     }
 }
 
-fn pick(worker: &Worker, backend: &Backend, hint: BackendHint<'_>) -> Result<Rc<Upstream>, ForwardError> {
-    let pool = worker.routing.pool(backend).ok_or(ForwardError::NoBackend)?;
-    // If all replicas have been tried, one of them may have recovered.
-    match pool
-        .pick(hint)
-        .or_else(|| pool.pick(BackendHint { tried: &[], ..hint }))
-    {
-        Some(upstream) => Ok(upstream),
-        None if pool.has_port => Err(ForwardError::NoReplica),
-        None => Err(ForwardError::NoPort),
+/// Waits for a replica. If the client leaves meanwhile, its connection ends without a response.
+async fn lease(
+    worker: &Worker,
+    forwarding: &Forwarding<'_>,
+    body: &ClientBody,
+    history: &mut History,
+) -> Result<Lease, LeaseError> {
+    let client = forwarding.delivery.client();
+    let request = LeaseRequest {
+        worker,
+        backend: forwarding.backend,
+        sticky: forwarding.sticky,
+        tried: &history.tried,
+        head: forwarding.may_be_probe.then_some(forwarding.request.parts),
+        reservation: forwarding.delivery.reservation(),
+        body_bytes: Intake::window(Some(body.size_hint().lower())),
+        // Hyper notices the end of an HTTP/2 stream, but not that of an HTTP/1 connection with unread input.
+        socket: (!client.is_http2.get()).then_some(&*client.slot.close_state),
+        deadline_us: forwarding.policy.deadline_us,
+        is_current: forwarding.is_current,
+    };
+    let leased = request.lease(&mut history.ticket).await;
+    if matches!(leased, Err(LeaseError::Abandoned)) {
+        client.slot.disconnect();
+        return std::future::pending().await;
+    }
+    leased
+}
+
+/// Notes the result of an attempt for the choice of later replicas.
+fn record_health(worker: &Worker, upstream: &Upstream, result: &Result<Response<ReplicaBody>, AttemptError>) {
+    let cooldown_end_us = || (worker.clock)().saturating_add(micros(worker.common.limits.failure_cooldown));
+    match result {
+        Ok(response) if !is_failure(response) => upstream.load.succeed(),
+        Ok(_) | Err(AttemptError::Lost) => upstream.load.fail_until(cooldown_end_us()),
+        Err(AttemptError::Unreachable(_)) => upstream.cool_down_until(cooldown_end_us()),
+        Err(AttemptError::Stale | AttemptError::Failed(_)) => {}
+    }
+}
+
+/// Returns whether a replica has refused or failed the work. A gRPC call that fails at once has its status in the head.
+fn is_failure(response: &Response<ReplicaBody>) -> bool {
+    let has_grpc_error = || {
+        response
+            .headers()
+            .get("grpc-status")
+            .is_some_and(|status| status != "0")
+    };
+    response.status().is_server_error()
+        || response.status() == StatusCode::TOO_MANY_REQUESTS
+        || (matches!(response.body(), ReplicaBody::Http2(_)) && has_grpc_error())
+}
+
+/// The lease of a request that waits for its response.
+///
+/// If the client leaves, the replica gets an EOF, but most servers finish the work regardless. A limit would then no longer bound their
+/// backlog. The lease therefore lasts until the replica responds or closes the connection, and at most for the rule's timeout.
+struct PendingResponse<'a> {
+    forwarding: &'a Forwarding<'a>,
+    lease: Option<Lease>,
+    /// Set once a request that counts against a limit is being sent over HTTP/1.
+    connection: Cell<Option<Reader>>,
+}
+
+impl PendingResponse<'_> {
+    fn into_lease(mut self) -> Lease {
+        self.lease.take().expect("the lease is taken only once")
+    }
+}
+
+impl Drop for PendingResponse<'_> {
+    fn drop(&mut self) {
+        let (Some(mut lease), Some(mut connection)) = (self.lease.take(), self.connection.take()) else {
+            return;
+        };
+        let timeout = match self.forwarding.policy.response_timeout {
+            Duration::MAX => INGRESS_TIMEOUT.to_std(),
+            timeout => timeout,
+        };
+        // It stays in the budgets too, which bound the number of these tasks.
+        let delivery = Rc::clone(self.forwarding.delivery);
+        tokio::task::spawn_local(async move {
+            if matches!(
+                tokio::time::timeout(timeout, connection.read(&mut [0])).await,
+                Ok(Ok(1..))
+            ) {
+                lease.complete();
+            }
+            drop(delivery);
+        });
     }
 }
 
@@ -250,6 +376,8 @@ pub(crate) struct Attempt<'a> {
     pub(crate) timeout: Duration,
     pub(crate) is_retryable: bool,
     pub(crate) now_us: u64,
+    /// Receives the HTTP/1 connection before the request is written to it.
+    pub(crate) sent_on: Option<&'a Cell<Option<Reader>>>,
 }
 
 impl Attempt<'_> {
@@ -270,6 +398,9 @@ impl Attempt<'_> {
         };
         if self.upstream.is_retired() {
             return Err(AttemptError::Stale);
+        }
+        if let Some(sent_on) = self.sent_on {
+            sent_on.set(Some(connection.reader()));
         }
         let timeouts = Timeouts {
             response: self.timeout,

@@ -4,6 +4,7 @@
 //! **Invariant:** a client can forge neither the headers that describe its request to that service, nor those that the service sets.
 
 use std::error::Error as _;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use crate::delivery::Delivery;
 use crate::edits::{HeaderEdits, is_hop_by_hop};
 use crate::forward::{ForwardError, subrequest};
 use crate::headers::Outgoing;
+use crate::leasing::LeaseError;
 use crate::protection::{self, BasicError};
 use crate::reply::text;
 use crate::response_body::ServerBody;
@@ -96,7 +98,7 @@ pub(crate) struct Guard<'a> {
     pub(crate) scope: &'a Scope,
     pub(crate) rule: &'a Rule,
     pub(crate) work: &'a Work<'a>,
-    pub(crate) delivery: &'a Delivery,
+    pub(crate) delivery: &'a Rc<Delivery>,
     /// The host in lower case, without a port.
     pub(crate) host: &'a str,
     /// The request before any rewrite.
@@ -209,7 +211,7 @@ impl Guard<'_> {
         request.edits[0] = &edits;
         buffered(
             self.delivery,
-            subrequest(self.worker, service, &request, SERVICE_TIMEOUT).await?,
+            subrequest(self.worker, service, &request, self.delivery, SERVICE_TIMEOUT).await?,
         )
         .await
     }
@@ -388,6 +390,9 @@ fn reserve(delivery: &Delivery, bytes: usize) -> Result<(), ServiceError> {
 }
 
 fn failure(error: &ServiceError) -> Response<ServerBody> {
+    if let ServiceError::Forward(shed @ ForwardError::Lease(LeaseError::Shed(_))) = error {
+        return shed.response();
+    }
     let message = format!("the authentication service has failed: {error}");
     text(StatusCode::INTERNAL_SERVER_ERROR, &message)
 }

@@ -1,5 +1,6 @@
 //! The ingress handle: applies routing tables, reports metrics, and drains on shutdown.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 use gantry_env::Env;
 use gantry_model::ServiceId;
+use gantry_model::demand::Flow;
 use gantry_model::net::Cidr;
 use gantry_model::spec::Protocol;
 use serde::{Deserialize, Serialize};
@@ -19,6 +21,7 @@ use crate::access_log::AccessLog;
 use crate::budget::Account;
 use crate::certificates::Certificates;
 use crate::context::Shared;
+use crate::demand::Demand;
 use crate::event_loop::{self, Command, Position};
 use crate::limits::{Limits, WORKERS_MAX};
 use crate::protection::ProtectionState;
@@ -102,6 +105,7 @@ impl Ingress {
             })?),
         };
         let common = Arc::new(Shared {
+            demand: Arc::new(Demand::new(Arc::clone(&env))),
             env,
             limits: config.limits.clone(),
             trusted: config.trusted.clone(),
@@ -155,10 +159,11 @@ impl Ingress {
     ///
     /// # Errors
     /// Fails if a worker has exited or cannot be started.
-    pub async fn apply(&self, table: Table, certificates: Certificates) -> Result<(), IngressError> {
+    pub async fn apply(&self, mut table: Table, certificates: Certificates) -> Result<(), IngressError> {
         let mut waiting = Vec::new();
         {
             let mut state = self.state();
+            table.generation = state.table.generation + 1;
             state.table = table.clone();
             if state.workers.is_empty() {
                 if state.table.is_empty() {
@@ -264,6 +269,21 @@ impl Ingress {
     #[must_use]
     pub fn take_responses(&self) -> ResponseCounts {
         self.table().take_responses()
+    }
+
+    /// Returns the flows since the previous call, of the frontends that have a demand policy and are not idle.
+    #[must_use]
+    pub fn take_demand(&self) -> BTreeMap<ServiceId, Flow> {
+        let mut flows = self.common.demand.take();
+        let state = self.state();
+        let frontends = &state.table.snapshot().frontends;
+        flows.retain(|id, _| frontends.get(id).is_some_and(|frontend| frontend.demand.is_some()));
+        flows
+    }
+
+    /// Completes once a request has begun to wait for a wake-up since the last call of [`Self::take_demand`].
+    pub async fn wait_for_demand(&self) {
+        self.common.demand.wake_up_requested().await;
     }
 
     /// Stops accepting connections and waits until in-flight requests complete or the timeout expires.

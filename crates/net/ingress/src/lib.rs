@@ -7,7 +7,7 @@
 //! ```
 //!
 //! There is one thread per core, each with its own reactor, client connections and upstream connections, so the request
-//! path takes no locks. Threads share only the read-only table and counters.
+//! path takes no locks. Threads share only the read-only table and counters, and the queue of a frontend that has a demand policy.
 //!
 //! **Invariant:** once [`Ingress::apply`] has returned, no worker sends a request or keeps an idle connection to a
 //! replica that is not in the table. Requests already in flight continue.
@@ -31,6 +31,7 @@ mod connection;
 mod context;
 mod cors;
 mod delivery;
+mod demand;
 mod edits;
 mod event_loop;
 mod external_client;
@@ -43,12 +44,15 @@ mod http1;
 mod index;
 mod ingress;
 mod intake;
+mod leasing;
 mod limits;
 mod listener;
+mod load;
 mod mirror;
 mod namespaces;
 mod peek;
 mod port;
+mod probe;
 pub mod process;
 mod protection;
 mod proxy_protocol;

@@ -1,6 +1,6 @@
 //! Sends copies of requests to mirrors, and discards their responses.
 //!
-//! **Invariant:** a mirror never delays or fails the original request. A copy for which there is no room is dropped.
+//! **Invariant:** a mirror never delays or fails the original request. A copy for which there is no room is dropped, and wakes nothing.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -12,12 +12,12 @@ use gantry_model::spec::INGRESS_TIMEOUT;
 use hyper::body::Body as _;
 
 use crate::backends::Backend;
+use crate::demand::Counting;
 use crate::forward::Attempt;
 use crate::headers::Outgoing;
+use crate::leasing::lease_now;
 use crate::request_body::ClientBody;
 use crate::response_body::ServerBody;
-use crate::routing::BackendHint;
-use crate::upstream::Lease;
 use crate::worker::Worker;
 
 /// What a copy takes of the mirrors' memory besides its body and the added headers: the size of the largest request head.
@@ -30,12 +30,9 @@ const TIMEOUT: Duration = INGRESS_TIMEOUT.to_std();
 /// Starts a copy of a request whose body has not been read. Returns `None` if it is dropped.
 pub(crate) fn start(worker: &Worker, backend: &Backend, request: &Outgoing<'_>, body: &mut ClientBody) -> Option<()> {
     let now_us = (worker.clock)();
-    let hint = BackendHint {
-        now_us,
-        ..BackendHint::default()
-    };
-    let upstream = worker.routing.pool(backend)?.pick(hint);
-    let upstream = upstream.filter(|upstream| upstream.in_flight() < IN_FLIGHT_MAX)?;
+    let pool = worker.routing.pool(backend)?;
+    let lease = lease_now(worker, &pool, Counting::Exempt)?;
+    let upstream = Some(Rc::clone(lease.upstream())).filter(|upstream| upstream.in_flight() <= IN_FLIGHT_MAX)?;
     let memory = &worker.routing.mirror_memory;
     let edits = [request.edits[0], request.edits[1], &backend.request_headers];
     let added_bytes: usize = edits.iter().map(|edits| edits.bytes()).sum();
@@ -43,11 +40,6 @@ pub(crate) fn start(worker: &Worker, backend: &Backend, request: &Outgoing<'_>, 
     let permit = Arc::clone(memory).try_acquire_many_owned(head_bytes).ok()?;
     let mut body = body.copy(memory);
     let common = Arc::clone(&worker.common);
-    let lease = Lease::new(
-        Rc::clone(&upstream),
-        Rc::clone(&worker.clock),
-        common.limits.idle_per_replica,
-    );
     let parts = request.parts.clone();
     let origin = request.origin.clone();
     let client_info = request.client_info;
@@ -69,6 +61,7 @@ pub(crate) fn start(worker: &Worker, backend: &Backend, request: &Outgoing<'_>, 
             timeout: TIMEOUT,
             is_retryable: false,
             now_us,
+            sent_on: None,
         };
         if let Ok(response) = attempt.send(&mut body).await {
             let mut body = ServerBody::from_replica(response.into_body(), lease);

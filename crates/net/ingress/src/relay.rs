@@ -7,7 +7,6 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -16,12 +15,13 @@ use hyper::StatusCode;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::access_log::StreamEntry;
+use crate::backends::Backend;
 use crate::budget::{Exceeded, REQUEST_BYTES};
 use crate::client::Client;
 use crate::context::Shared;
+use crate::leasing::{LeaseError, LeaseRequest, Ticket};
 use crate::limits::RELAY_BYTES;
 use crate::port::{Listener, Mode, Port};
-use crate::routing::BackendHint;
 use crate::rule::Rule;
 use crate::scope::Scope;
 use crate::slots::Reservation;
@@ -36,10 +36,8 @@ pub(crate) enum RelayError {
     NoRoute,
     #[error("the route does not admit the client")]
     Denied,
-    #[error("the backend does not exist")]
-    NoBackend,
-    #[error("no replica is ready")]
-    NoReplica,
+    #[error(transparent)]
+    Lease(#[from] LeaseError),
     #[error("no replica is reachable: {0}")]
     Unreachable(ConnectError),
     #[error(transparent)]
@@ -158,7 +156,7 @@ impl<'a> Relay<'a> {
     }
 
     async fn copy(&mut self, stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> Result<(), RelayError> {
-        let (replica, lease) = self.connect().await?;
+        let (replica, mut lease) = self.connect().await?;
         self.client.slot.upgraded();
         let (reader, writer) = replica.split();
         let mut replica = tokio::io::join(reader, writer);
@@ -172,25 +170,27 @@ impl<'a> Relay<'a> {
             self.client.slot.close_state.abort();
         }
         copied?;
+        lease.complete();
         Ok(())
     }
 
     async fn connect(&mut self) -> Result<(Stream, Lease), RelayError> {
+        let mut ticket = Ticket::default();
         loop {
-            if let Some(connected) = self.connect_by_current_table().await? {
-                return Ok(connected);
+            match self.connect_by_current_table(&mut ticket).await {
+                Err(RelayError::Lease(LeaseError::Outdated)) => {}
+                connected => return connected,
             }
         }
     }
 
-    /// Returns `None` if the chosen replica has been removed in the meantime. Connections count as requests in the statistics.
-    async fn connect_by_current_table(&mut self) -> Result<Option<(Stream, Lease)>, RelayError> {
+    /// Connections count as requests in the statistics.
+    async fn connect_by_current_table(&mut self, ticket: &mut Ticket) -> Result<(Stream, Lease), RelayError> {
         let worker = self.worker;
-        let limits = &worker.common.limits;
         let table = worker.routing.table();
-        let rule = table.find_stream(&self.scope, self.server_name);
+        let rule = table.find_stream(&self.scope, self.server_name).cloned();
         let rule = rule.ok_or(RelayError::NoRoute)?;
-        admit(rule, self.client.origin.address)?;
+        admit(&rule, self.client.origin.address)?;
         let backend = rule.backends.next();
         let started_us = self.record.started_us;
         let count = |status: StatusCode| {
@@ -201,43 +201,85 @@ impl<'a> Relay<'a> {
             let reserved = self.client.slot.reserve(&rule.setting.account, REQUEST_BYTES);
             self.reservation = Some(reserved.inspect_err(|_| count(StatusCode::SERVICE_UNAVAILABLE))?);
         }
-        let Some(pool) = worker.routing.pool(backend) else {
+        if worker.routing.pool(backend).is_none() {
             count(StatusCode::INTERNAL_SERVER_ERROR);
-            return Err(RelayError::NoBackend);
-        };
+            return Err(LeaseError::NoBackend.into());
+        }
         self.record.entry.service = table.service_of(backend);
-        let mut tried = Vec::new();
-        let mut failure = RelayError::NoReplica;
-        for _ in 0..=rule.spec.retries {
-            let hint = BackendHint {
-                tried: &tried,
-                now_us: (worker.clock)(),
-                ..BackendHint::default()
-            };
-            let Some(upstream) = pool.pick(hint) else { break };
-            if upstream.is_retired() {
-                return Ok(None);
+        // A connection may wait for long, and must then keep only its own rule in memory.
+        drop(table);
+        let connected = self.connect_to(&rule, backend, ticket).await;
+        match &connected {
+            Ok(_) => count(StatusCode::OK),
+            Err(RelayError::Lease(LeaseError::Outdated)) => {}
+            Err(RelayError::Lease(LeaseError::Abandoned)) => drop(backend.stats.abandoned.fetch_add(1, Relaxed)),
+            Err(error) => {
+                count(StatusCode::SERVICE_UNAVAILABLE);
+                let is_shed = matches!(error, RelayError::Lease(LeaseError::Shed(_)));
+                let counter = if is_shed {
+                    &backend.stats.shed
+                } else {
+                    &backend.stats.unserved
+                };
+                counter.fetch_add(1, Relaxed);
             }
-            backend.stats.retries.fetch_add(u64::from(!tried.is_empty()), Relaxed);
-            let lease = Lease::new(Rc::clone(&upstream), Rc::clone(&worker.clock), 0);
+        }
+        connected
+    }
+
+    async fn connect_to(
+        &self,
+        rule: &Arc<Rule>,
+        backend: &Backend,
+        ticket: &mut Ticket,
+    ) -> Result<(Stream, Lease), RelayError> {
+        let worker = self.worker;
+        let limits = &worker.common.limits;
+        let is_current = || {
+            let table = worker.routing.table();
+            let found = table.find_stream(&self.scope, self.server_name);
+            found.is_some_and(|found| Arc::ptr_eq(found, rule))
+        };
+        // Other clients may send their EOF and still expect a response, but none in the middle of a handshake.
+        let is_in_handshake = self.is_passthrough && self.client.tls.is_some();
+        let mut tried = Vec::new();
+        loop {
+            let request = LeaseRequest {
+                worker,
+                backend,
+                sticky: None,
+                tried: &tried,
+                head: None,
+                reservation: self.reservation.as_ref(),
+                body_bytes: 0,
+                socket: is_in_handshake.then_some(&*self.client.slot.close_state),
+                deadline_us: None,
+                is_current: &is_current,
+            };
+            let lease = request.lease(ticket).await?;
+            let upstream = lease.upstream();
             let opened = if self.is_passthrough {
                 upstream.open_tcp(limits.connect_timeout).await.map(Stream::Tcp)
             } else {
                 upstream.open(limits.connect_timeout, None).await
             };
-            match opened {
-                _ if upstream.is_retired() => return Ok(None),
-                Ok(stream) => {
-                    count(StatusCode::OK);
-                    return Ok(Some((stream, lease)));
-                }
-                Err(error) => failure = RelayError::Unreachable(error),
-            }
+            let error = match opened {
+                _ if upstream.is_retired() => return Err(LeaseError::Outdated.into()),
+                Ok(stream) => return Ok((stream, lease)),
+                Err(error) => error,
+            };
             upstream.cool_down_until((worker.clock)().saturating_add(micros(limits.failure_cooldown)));
-            tried.push(upstream.replica());
+            let has_retries = tried.len() < rule.spec.retries as usize;
+            if matches!(error, ConnectError::Refused(_) | ConnectError::TimedOut)
+                && ticket.pause_after_refusal(has_retries)
+            {
+                tried.clear();
+            } else if has_retries {
+                backend.stats.retries.fetch_add(1, Relaxed);
+                tried.push(upstream.replica());
+            } else {
+                return Err(RelayError::Unreachable(error));
+            }
         }
-        count(StatusCode::SERVICE_UNAVAILABLE);
-        backend.stats.unserved.fetch_add(1, Relaxed);
-        Err(failure)
     }
 }

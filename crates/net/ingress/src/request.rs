@@ -25,11 +25,12 @@ use crate::budget::Exceeded;
 use crate::client::Client;
 use crate::delivery::{DeliveredBody, Delivery};
 use crate::edits::HeaderEdits;
-use crate::forward::{ForwardError, Forwarded, Forwarding, Policy, forward};
+use crate::forward::{ForwardError, Forwarded, Forwarding, History, Policy, forward};
 use crate::guard::{Admission, Guard};
 use crate::headers::{self, Outgoing};
+use crate::leasing::LeaseError;
 use crate::reply::{self, text};
-use crate::request_body::{BodyError, ClientBody};
+use crate::request_body::ClientBody;
 use crate::response_body::{ReplicaBody, ServerBody};
 use crate::rule::Rule;
 use crate::scope::Scope;
@@ -39,6 +40,9 @@ use crate::target::{self, Target, TargetError};
 use crate::work::{NamespaceMeter, Work};
 use crate::worker::Worker;
 use crate::{cors, grpc, mirror, upgrade};
+
+/// The status in the access log of a request whose client has left before the response, as in nginx.
+const CLIENT_CLOSED_REQUEST: u16 = 499;
 
 /// Handles a request. Always produces a response.
 pub(crate) async fn handle(
@@ -50,7 +54,7 @@ pub(crate) async fn handle(
     let client = delivery.client();
     headers::normalize(&mut request.headers);
     let upgrade = UpgradeRequest::of(request, &worker.common.upgrades);
-    let mut progress = Progress {
+    let progress = Progress {
         trace: RequestTrace {
             started_us: (worker.clock)(),
             ..RequestTrace::default()
@@ -62,11 +66,20 @@ pub(crate) async fn handle(
             Rc::<Delivery>::clone(&delivery),
         ),
         upgrade,
-        tried: Vec::new(),
+        history: History::default(),
         is_mirrored: false,
         earlier_rule: None,
     };
-    let routed = route(worker, &delivery, request, &mut progress).await;
+    let request = &*request;
+    let mut open = OpenRequest {
+        worker,
+        client,
+        request,
+        progress,
+        is_answered: false,
+    };
+    let routed = route(worker, &delivery, request, &mut open.progress).await;
+    open.is_answered = true;
     let mut response = routed.unwrap_or_else(|error| bad_request(request, error));
     // An HTTP/1 connection has one response at a time, which its limit covers.
     if request.version == Version::HTTP_2
@@ -79,7 +92,7 @@ pub(crate) async fn handle(
     if status >= 400 && grpc::is_call(request) {
         reply::translate_to_grpc(&mut response);
     }
-    let trace = &mut progress.trace;
+    let trace = &mut open.progress.trace;
     trace.first_byte_us = (worker.clock)();
     match &trace.stats {
         Some(stats) => stats.record_response(status, trace.first_byte_us.saturating_sub(trace.started_us)),
@@ -89,7 +102,34 @@ pub(crate) async fn handle(
         let record = AccessRecord::new(&worker.common, client, request, trace, status);
         response.body_mut().record(Box::new(record));
     }
+    drop(open);
     response.map(|body| DeliveredBody::new(body, delivery))
+}
+
+/// Counts and logs a request as abandoned if it is dropped without a response, which is all that hyper does when a client leaves.
+struct OpenRequest<'a> {
+    worker: &'a Worker,
+    client: &'a Client,
+    request: &'a Parts,
+    progress: Progress,
+    is_answered: bool,
+}
+
+impl Drop for OpenRequest<'_> {
+    fn drop(&mut self) {
+        if self.is_answered {
+            return;
+        }
+        let common = &self.worker.common;
+        let trace = &mut self.progress.trace;
+        if let Some(stats) = &trace.stats {
+            stats.abandoned.fetch_add(1, Relaxed);
+        }
+        if common.log.is_some() {
+            trace.first_byte_us = (self.worker.clock)();
+            AccessRecord::new(common, self.client, self.request, trace, CLIENT_CLOSED_REQUEST).write(0);
+        }
+    }
 }
 
 /// The state of a request that outlasts a change of its rule.
@@ -97,8 +137,7 @@ struct Progress {
     trace: RequestTrace,
     body: ClientBody,
     upgrade: Option<UpgradeRequest>,
-    /// The replicas that have failed.
-    tried: Vec<ReplicaId>,
+    history: History,
     is_mirrored: bool,
     /// The rule that had the request before it started over.
     earlier_rule: Option<Arc<Rule>>,
@@ -170,6 +209,8 @@ async fn route(
             return Ok(response);
         }
         progress.earlier_rule = Some(Arc::clone(&rule));
+        progress.trace.stats = None;
+        progress.trace.service.clear();
     }
 }
 
@@ -222,6 +263,7 @@ impl Matched<'_> {
         }
         let mut admission = Admission::default();
         if let Some(authentication) = &self.rule.authentication {
+            self.count_for(self.rule.backends.first(), &mut progress.trace);
             match Box::pin(guard.authenticate(authentication)).await {
                 Ok(admitted) => admission = admitted,
                 // The service may have been replaced together with the rule.
@@ -243,7 +285,7 @@ impl Matched<'_> {
             return Some(self.own(response, progress));
         }
         if let Err(error) = progress.body.limit(spec.body_max.map_or(u64::MAX, |most| most.0)) {
-            return Some(self.own(error_response(&ForwardError::Body(error)), progress));
+            return Some(self.own(ForwardError::Body(error).response(), progress));
         }
         let rewritten = match filters
             .as_ref()
@@ -283,6 +325,8 @@ impl Matched<'_> {
         let forwarding = Forwarding {
             backend,
             request: &request,
+            delivery: self.delivery,
+            may_be_probe: request.upgrade.is_none(),
             policy: Policy::of(spec, progress.trace.started_us),
             sticky,
             is_current: &|| self.is_current(),
@@ -297,23 +341,28 @@ impl Matched<'_> {
             progress.body.expect_grpc();
         }
         let body_progress = progress.body.progress();
-        let mut response = match forward(self.worker, forwarding, &mut progress.body, &mut progress.tried).await {
+        self.count_for(backend, &mut progress.trace);
+        let mut response = match forward(self.worker, forwarding, &mut progress.body, &mut progress.history).await {
             Ok(forwarded) => {
                 progress.trace.replica = Some(forwarded.lease.replica());
-                progress.trace.attempts = u32::try_from(progress.tried.len() + 1).unwrap_or(u32::MAX);
+                progress.trace.attempts = u32::try_from(progress.history.tried.len() + 1).unwrap_or(u32::MAX);
                 self.finish(forwarded, forwarding, progress.upgrade.take())
             }
-            Err(ForwardError::Outdated) => return None,
+            Err(ForwardError::Lease(LeaseError::Outdated)) => return None,
+            Err(error @ ForwardError::Lease(LeaseError::Asleep)) => error.response(),
+            Err(error @ ForwardError::Lease(LeaseError::Shed(_))) => {
+                backend.stats.shed.fetch_add(1, Relaxed);
+                error.response()
+            }
             Err(error) => {
                 backend.stats.unserved.fetch_add(1, Relaxed);
                 tracing::debug!(%error, host = self.target.host, path = self.target.path, "failed to proxy request");
-                error_response(&error)
+                error.response()
             }
         };
         if let Some(body_progress) = body_progress {
             response.body_mut().report_to(body_progress);
         }
-        self.count_for(backend, &mut progress.trace);
         Some(response)
     }
 
@@ -420,7 +469,7 @@ impl Matched<'_> {
         let mut response = if forwarded.response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let joined = upgrade.and_then(|upgrade| upgrade.join(self.delivery, forwarded, &forwarding.backend.stats));
             // The client did not request this upgrade.
-            joined.unwrap_or_else(|| error_response(&ForwardError::Broken))
+            joined.unwrap_or_else(|| ForwardError::Broken.response())
         } else {
             forwarded.into_response()
         };
@@ -532,27 +581,6 @@ fn bad_request(request: &Parts, error: TargetError) -> Response<ServerBody> {
         response
             .headers_mut()
             .insert(CONNECTION, HeaderValue::from_static("close"));
-    }
-    response
-}
-
-fn error_response(error: &ForwardError) -> Response<ServerBody> {
-    let status = match error {
-        ForwardError::NoBackend => StatusCode::INTERNAL_SERVER_ERROR,
-        ForwardError::NoReplica | ForwardError::NoPort | ForwardError::Outdated => StatusCode::SERVICE_UNAVAILABLE,
-        ForwardError::Unreachable | ForwardError::Tls | ForwardError::Forbidden | ForwardError::Broken => {
-            StatusCode::BAD_GATEWAY
-        }
-        ForwardError::TimedOut => StatusCode::GATEWAY_TIMEOUT,
-        ForwardError::Body(BodyError::TooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
-        ForwardError::Body(BodyError::TimedOut) => StatusCode::REQUEST_TIMEOUT,
-        ForwardError::Body(BodyError::Aborted) => StatusCode::BAD_REQUEST,
-    };
-    let mut response = text(status, &error.to_string());
-    if matches!(error, ForwardError::NoReplica) {
-        response
-            .headers_mut()
-            .insert(RETRY_AFTER, HeaderValue::from_static("1"));
     }
     response
 }

@@ -39,10 +39,7 @@ enum Kind {
     /// The fully buffered remainder of the body.
     Buffered(Bytes),
     Http1(Box<ResponseBody>, Lease),
-    Http2 {
-        inner: Box<Incoming>,
-        _lease: Lease,
-    },
+    Http2(Box<Incoming>, Lease),
 }
 
 impl ServerBody {
@@ -60,7 +57,7 @@ impl ServerBody {
         Self::new(Kind::Buffered(text))
     }
 
-    pub(crate) fn from_replica(body: ReplicaBody, lease: Lease) -> Self {
+    pub(crate) fn from_replica(body: ReplicaBody, mut lease: Lease) -> Self {
         Self::new(match body {
             ReplicaBody::Http1(mut reply) => match reply.take_buffered() {
                 Some(whole) => {
@@ -69,10 +66,12 @@ impl ServerBody {
                 }
                 None => Kind::Http1(Box::new(reply), lease),
             },
-            ReplicaBody::Http2(inner) => Kind::Http2 {
-                inner: Box::new(inner),
-                _lease: lease,
-            },
+            ReplicaBody::Http2(inner) => {
+                if inner.is_end_stream() {
+                    lease.complete();
+                }
+                Kind::Http2(Box::new(inner), lease)
+            }
         })
     }
 
@@ -100,7 +99,7 @@ impl ServerBody {
     pub(crate) fn http1_reply(&mut self) -> Option<&mut ResponseBody> {
         match &mut self.kind {
             Kind::Http1(reply, _) => Some(reply),
-            Kind::Buffered(_) | Kind::Http2 { .. } => None,
+            Kind::Buffered(_) | Kind::Http2(..) => None,
         }
     }
 }
@@ -133,7 +132,13 @@ impl Body for ServerBody {
         let frame = match &mut self.kind {
             Kind::Buffered(rest) => (!rest.is_empty()).then(|| Frame::data(std::mem::take(rest))),
             Kind::Http1(reply, _) => ready!(reply.poll_frame(context)).transpose()?,
-            Kind::Http2 { inner, .. } => ready!(Pin::new(&mut **inner).poll_frame(context)).transpose()?,
+            Kind::Http2(inner, lease) => {
+                let frame = ready!(Pin::new(&mut **inner).poll_frame(context)).transpose()?;
+                if frame.as_ref().is_none_or(Frame::is_trailers) || inner.is_end_stream() {
+                    lease.complete();
+                }
+                frame
+            }
         };
         if self.is_end_stream()
             && let Kind::Http1(reply, lease) = std::mem::replace(&mut self.kind, Kind::Buffered(Bytes::new()))
@@ -155,7 +160,7 @@ impl Body for ServerBody {
         match &self.kind {
             Kind::Buffered(rest) => rest.is_empty(),
             Kind::Http1(reply, _) => reply.is_done(),
-            Kind::Http2 { inner, .. } => inner.is_end_stream(),
+            Kind::Http2(inner, _) => inner.is_end_stream(),
         }
     }
 
@@ -163,7 +168,7 @@ impl Body for ServerBody {
         match &self.kind {
             Kind::Buffered(rest) => SizeHint::with_exact(rest.len() as u64),
             Kind::Http1(reply, _) => reply.size_hint(),
-            Kind::Http2 { inner, .. } => inner.size_hint(),
+            Kind::Http2(inner, _) => inner.size_hint(),
         }
     }
 }

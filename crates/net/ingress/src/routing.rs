@@ -11,12 +11,15 @@ use std::time::Duration;
 
 use gantry_dialer::Dialer;
 use gantry_model::assignment::FrontendAssignment;
+use gantry_model::demand::DemandPolicy;
 use gantry_model::spec::UpstreamProtocol;
 use gantry_model::{ReplicaId, ServiceId};
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 use crate::backend_tls::BackendTls;
 use crate::backends::{Backend, Destination};
+use crate::demand::{Demand, Queue};
+use crate::load::{ReplicaLoad, least_loaded};
 use crate::snapshot::external_name;
 use crate::table::Table;
 use crate::upstream::Upstream;
@@ -25,6 +28,8 @@ use crate::upstream::Upstream;
 const POOL_IDLE_US: u64 = 300_000_000;
 /// The memory for the copies of requests that a worker sends to mirrors.
 const MIRROR_BYTES_MAX: usize = 32 << 20;
+/// How many replicas are compared for a request without a limit. Each may cost a cache miss, because all workers write its load.
+const COMPARED_MAX: usize = 8;
 
 /// Identifies an upstream.
 #[derive(PartialEq, Eq, Hash)]
@@ -40,6 +45,9 @@ struct UpstreamKey {
 /// The routing state of one worker.
 pub(crate) struct Routing {
     table: RefCell<Rc<Table>>,
+    /// Notifies its waiters of each new table.
+    pub(crate) changed: Notify,
+    demand: Arc<Demand>,
     pools: RefCell<HashMap<Arc<Destination>, Rc<Pool>>>,
     upstreams: RefCell<HashMap<UpstreamKey, Rc<Upstream>>>,
     /// Has a permit for each byte.
@@ -51,6 +59,12 @@ pub(crate) struct Routing {
 pub(crate) struct Pool {
     /// Whether the frontend has the destination's port.
     pub(crate) has_port: bool,
+    /// Set if the frontend has a demand policy.
+    pub(crate) queue: Option<Arc<Queue>>,
+    /// That policy, or else the default, which neither holds nor limits requests.
+    pub(crate) policy: DemandPolicy,
+    /// The number of the frontend's endpoints, of which the destination may have fewer.
+    pub(crate) endpoints: usize,
     /// Each with whether it runs the canary revision.
     upstreams: Vec<(Rc<Upstream>, bool)>,
     canary_percent: Option<u32>,
@@ -71,18 +85,26 @@ pub(crate) struct BackendHint<'a> {
     pub(crate) now_us: u64,
 }
 
-impl Default for Routing {
-    fn default() -> Self {
+/// A request's position in the round-robin order and in a traffic split, which it keeps while it waits.
+#[derive(Clone, Copy)]
+pub(crate) struct Turn {
+    first: usize,
+    /// Whether it goes to a canary; `None` if any replica will do.
+    group: Option<bool>,
+}
+
+impl Routing {
+    pub(crate) fn new(demand: Arc<Demand>) -> Self {
         Self {
             table: RefCell::default(),
+            changed: Notify::new(),
+            demand,
             pools: RefCell::default(),
             upstreams: RefCell::default(),
             mirror_memory: Arc::new(Semaphore::new(MIRROR_BYTES_MAX)),
         }
     }
-}
 
-impl Routing {
     /// Returns the current table.
     pub(crate) fn table(&self) -> Rc<Table> {
         Rc::clone(&self.table.borrow())
@@ -92,6 +114,7 @@ impl Routing {
     pub(crate) fn set_table(&self, table: Table) {
         let table = Rc::new(table);
         let previous = self.table.replace(Rc::clone(&table));
+        self.changed.notify_waiters();
         let before = previous.snapshot();
         let after = table.snapshot();
         let is_same_policy = before.address_policy == after.address_policy;
@@ -111,6 +134,9 @@ impl Routing {
             let is_kept = (is_same_policy || key.external_name.is_none()) && (is_unchanged(&key.frontend) || remains());
             if !is_kept {
                 upstream.retire();
+            } else if !is_unchanged(&key.frontend) {
+                let frontend = after.frontends.get(&key.frontend);
+                upstream.set_queue(frontend.and_then(|frontend| self.queue_of(frontend)));
             }
             is_kept
         });
@@ -129,6 +155,10 @@ impl Routing {
         Some(pool)
     }
 
+    fn queue_of(&self, frontend: &FrontendAssignment) -> Option<Arc<Queue>> {
+        frontend.demand.is_some().then(|| self.demand.queue(frontend.id))
+    }
+
     fn new_pool(&self, destination: &Destination) -> Option<Pool> {
         let table = self.table();
         let frontend = table.snapshot().frontends.get(&destination.frontend)?;
@@ -136,6 +166,7 @@ impl Routing {
             return Some(Pool::default());
         };
         let split = frontend.ingress.as_ref().and_then(|ingress| ingress.split.as_ref());
+        let queue = self.queue_of(frontend);
         let mut upstreams = self.upstreams.borrow_mut();
         let own = addresses.into_iter().map(|address| {
             let key = UpstreamKey {
@@ -147,7 +178,9 @@ impl Routing {
                 tls: destination.tls.clone(),
             };
             let upstream = upstreams.entry(key).or_insert_with_key(|key| {
-                let upstream = Upstream::new(address, key.protocol, key.tls.clone());
+                let load = self.demand.load(key.frontend, key.replica);
+                let upstream = Upstream::new(address, key.protocol, key.tls.clone(), load);
+                upstream.set_queue(queue.clone());
                 if let Some(name) = &key.external_name {
                     let policy = table.snapshot().address_policy.clone();
                     upstream.set_external(name, Dialer::restricted(move || policy.clone()));
@@ -160,6 +193,9 @@ impl Routing {
         Some(Pool {
             has_port: true,
             upstreams: own.collect(),
+            queue,
+            policy: frontend.demand.as_deref().copied().unwrap_or_default(),
+            endpoints: frontend.endpoints.len(),
             canary_percent: split.map(|split| split.percent),
             ..Pool::default()
         })
@@ -195,40 +231,75 @@ impl Pool {
         self.upstreams.iter().any(|(upstream, _)| upstream.replica() == replica)
     }
 
-    /// Picks the client's sticky replica, or else the less loaded of the next two in round-robin order. Replicas that
-    /// were already tried are skipped, and those in cooldown come last.
-    pub(crate) fn pick(&self, hint: BackendHint<'_>) -> Option<Rc<Upstream>> {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.upstreams.is_empty()
+    }
+
+    /// Returns whether new requests wait for a wake-up.
+    pub(crate) const fn holds(&self) -> bool {
+        self.policy.holds(self.endpoints > 0)
+    }
+
+    pub(crate) fn upstream_of(&self, load: &Arc<ReplicaLoad>) -> Option<Rc<Upstream>> {
+        let mut upstreams = self.upstreams.iter().map(|(upstream, _)| upstream);
+        upstreams.find(|upstream| Arc::ptr_eq(&upstream.load, load)).cloned()
+    }
+
+    /// Returns the turn of the next request. One that goes to its sticky replica uses up none.
+    pub(crate) fn next_turn(&self, hint: BackendHint<'_>) -> Turn {
         self.used_us.set(hint.now_us);
-        let untried = |upstream: &Upstream| !hint.tried.contains(&upstream.replica());
-        if let Some(sticky) = hint.sticky {
-            let own = self.upstreams.iter().find(|(upstream, _)| upstream.replica() == sticky);
-            if let Some((own, _)) = own.filter(|(own, _)| untried(own) && !own.is_cooling_down(hint.now_us)) {
-                return Some(Rc::clone(own));
-            }
-        }
-        let group = if hint.tried.is_empty() { self.group() } else { None };
         let first = self.cursor.get();
-        self.cursor.set(first.wrapping_add(1));
-        let mut best: Option<(bool, u32, &Rc<Upstream>)> = None;
-        let mut available = 0;
-        for offset in 0..self.upstreams.len() {
-            let index = first.wrapping_add(offset) % self.upstreams.len();
-            let Some((upstream, is_canary)) = self.upstreams.get(index) else {
-                break;
-            };
-            if group.is_some_and(|group| group != *is_canary) || !untried(upstream) {
-                continue;
-            }
-            let rank = (upstream.is_cooling_down(hint.now_us), upstream.in_flight());
-            if best.is_none_or(|(cooling_down, in_flight, _)| rank < (cooling_down, in_flight)) {
-                best = Some((rank.0, rank.1, upstream));
-            }
-            available += u32::from(!rank.0);
-            if available == 2 {
-                break;
-            }
+        if self.sticky(hint).is_some() {
+            return Turn { first, group: None };
         }
-        best.map(|(_, _, upstream)| Rc::clone(upstream))
+        self.cursor.set(first.wrapping_add(1));
+        let group = if hint.tried.is_empty() { self.group() } else { None };
+        Turn { first, group }
+    }
+
+    /// Picks the least loaded of the candidates, if the policy lets it take another request.
+    pub(crate) fn pick(&self, hint: BackendHint<'_>, turn: Turn) -> Option<Rc<Upstream>> {
+        if self.holds() {
+            return None;
+        }
+        let (limit, compared) = match self.policy.max_concurrency {
+            Some(limit) => (limit, usize::MAX),
+            None => (u32::MAX, COMPARED_MAX),
+        };
+        let candidates = self.candidates(hint, turn).take(compared);
+        least_loaded(candidates, |upstream| &*upstream.load, limit, hint.now_us).cloned()
+    }
+
+    /// Iterates over the client's sticky replica, or else over those of the turn's group in round-robin order. Replicas that have been
+    /// tried or are in cooldown are left out, unless there are no others: one of them may have recovered.
+    pub(crate) fn candidates<'a>(
+        &'a self,
+        hint: BackendHint<'a>,
+        turn: Turn,
+    ) -> impl Iterator<Item = &'a Rc<Upstream>> + Clone {
+        let first = turn.first.checked_rem(self.upstreams.len()).unwrap_or(0);
+        let (before, after) = self.upstreams.split_at(first);
+        let group = after.iter().chain(before).filter_map(move |(upstream, is_canary)| {
+            turn.group.is_none_or(|group| group == *is_canary).then_some(upstream)
+        });
+        let is_untried = move |upstream: &Upstream| !hint.tried.contains(&upstream.replica());
+        let has_untried = group.clone().any(|upstream| is_untried(upstream));
+        let untried = group.filter(move |upstream| !has_untried || is_untried(upstream));
+        let has_available = untried.clone().any(|upstream| !upstream.is_cooling_down(hint.now_us));
+        let available = untried.filter(move |upstream| !has_available || !upstream.is_cooling_down(hint.now_us));
+        let sticky = self.sticky(hint);
+        let others = if sticky.is_some() { 0 } else { usize::MAX };
+        sticky.into_iter().chain(available.take(others))
+    }
+
+    /// Returns the client's sticky replica, unless it has failed.
+    fn sticky(&self, hint: BackendHint<'_>) -> Option<&Rc<Upstream>> {
+        let sticky = hint.sticky.filter(|sticky| !hint.tried.contains(sticky))?;
+        let (own, _) = self
+            .upstreams
+            .iter()
+            .find(|(upstream, _)| upstream.replica() == sticky)?;
+        (!own.is_cooling_down(hint.now_us)).then_some(own)
     }
 
     /// Returns whether the next request goes to a canary, or `None` if there is no traffic split.
@@ -256,7 +327,7 @@ mod tests {
                 address: ([10, 0, 0, 1], 80).into(),
             };
             (
-                Rc::new(Upstream::new(backend, UpstreamProtocol::Http, None)),
+                Rc::new(Upstream::new(backend, UpstreamProtocol::Http, None, Arc::default())),
                 *is_canary,
             )
         };
@@ -270,7 +341,7 @@ mod tests {
     fn picks(balancer: &Pool, hint: BackendHint<'_>, times: usize) -> HashMap<u64, usize> {
         let mut counts = HashMap::new();
         for _ in 0..times {
-            if let Some(upstream) = balancer.pick(hint) {
+            if let Some(upstream) = balancer.pick(hint, balancer.next_turn(hint)) {
                 *counts.entry(upstream.replica().0).or_default() += 1;
             }
         }
@@ -333,15 +404,15 @@ mod tests {
             9,
             "a replica in cooldown is better than none"
         );
-        let lease = crate::upstream::Lease::new(Rc::clone(&three.upstreams[1].0), Rc::new(|| 0), 1);
+        three.upstreams[1].0.load.begin();
         let now = BackendHint {
             now_us: 10,
             ..BackendHint::default()
         };
         assert!(!picks(&three, now, 9).contains_key(&2));
-        drop(lease);
+        three.upstreams[1].0.load.end();
         assert!(picks(&three, now, 9).contains_key(&2));
         let tried = [ReplicaId(1), ReplicaId(2), ReplicaId(3)];
-        assert!(three.pick(BackendHint { tried: &tried, ..now }).is_none());
+        assert_eq!(picks(&three, BackendHint { tried: &tried, ..now }, 9).len(), 3);
     }
 }

@@ -288,6 +288,13 @@ impl Slot {
         client.map(|client| client.network)
     }
 
+    /// Ends the task of a connection whose client has left.
+    pub(crate) fn disconnect(&self) {
+        if let Some(task) = self.task.take() {
+            task.abort();
+        }
+    }
+
     /// Closes the connection for lack of memory.
     fn close(&self) {
         self.is_closed.set(true);
@@ -378,6 +385,10 @@ pub(crate) struct Reservation {
 impl Reservation {
     pub(crate) fn usage(&self) -> Usage {
         self.slot.usage(&self.namespace)
+    }
+
+    pub(crate) const fn bytes(&self) -> u64 {
+        self.bytes.get()
     }
 
     /// Reserves more, regardless of the shares.

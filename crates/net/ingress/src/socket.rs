@@ -10,12 +10,13 @@
 use std::io::{self, IoSlice, Read};
 use std::net::{Shutdown, TcpStream as StdStream};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use socket2::SockRef;
+use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::Sleep;
@@ -24,23 +25,26 @@ use crate::limits::{TCP_KEEPALIVE, UNREGISTERED_MAX};
 
 /// A client socket with lazy reactor registration.
 pub(crate) struct Socket {
-    stream: Stream,
     has_read: bool,
     /// Delays reactor registration when no more input is expected.
     register_delay: Option<Pin<Box<Sleep>>>,
     close_state: Arc<CloseState>,
 }
 
+#[derive(Default)]
 enum Stream {
     Unregistered(StdStream),
     Registered(TcpStream),
-    /// Reactor registration failed.
+    /// The socket has been dropped, or reactor registration failed.
+    #[default]
     Closed,
 }
 
 /// The state that a socket shares with its connection, bypassing hyper and TLS.
 #[derive(Default)]
 pub(crate) struct CloseState {
+    /// Only the connection's thread locks it, but hyper requires a socket that could be sent to another.
+    stream: Mutex<Stream>,
     is_all_read: AtomicBool,
     is_last_write: AtomicBool,
     is_aborted: AtomicBool,
@@ -66,6 +70,25 @@ impl CloseState {
     pub(crate) fn abort(&self) {
         self.is_aborted.store(true, Relaxed);
     }
+
+    /// Waits until the client has closed its side or reset the connection, also behind input that has not been read.
+    #[expect(deprecated, reason = "sound for an owned descriptor; the replacement is unsafe")]
+    pub(crate) async fn closed_by_client(&self) -> io::Result<()> {
+        // The readiness of the original descriptor belongs to its reader.
+        let duplicate = self.stream().raw()?.try_clone()?;
+        let duplicate = AsyncFd::with_interest(duplicate, Interest::READABLE)?;
+        loop {
+            let mut event = duplicate.readable().await?;
+            if event.ready().is_read_closed() {
+                return Ok(());
+            }
+            event.clear_ready();
+        }
+    }
+
+    fn stream(&self) -> MutexGuard<'_, Stream> {
+        self.stream.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Socket {
@@ -78,9 +101,9 @@ impl Socket {
     }
 
     /// Wraps a connection accepted from a prepared listener.
-    pub(crate) const fn new(stream: StdStream, close_state: Arc<CloseState>) -> Self {
+    pub(crate) fn new(stream: StdStream, close_state: Arc<CloseState>) -> Self {
+        *close_state.stream() = Stream::Unregistered(stream);
         Self {
-            stream: Stream::Unregistered(stream),
             has_read: false,
             register_delay: None,
             close_state,
@@ -88,7 +111,8 @@ impl Socket {
     }
 
     fn poll_receive(&mut self, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if let Stream::Unregistered(stream) = &mut self.stream {
+        let mut stream = self.close_state.stream();
+        if let Stream::Unregistered(stream) = &mut *stream {
             if !self.has_read
                 && let Some(read) = unless_blocked(stream.read(into.initialize_unfilled()))
             {
@@ -104,15 +128,16 @@ impl Socket {
                 );
             }
         }
-        Pin::new(self.stream.register()?).poll_read(context, into)
+        Pin::new(stream.register()?).poll_read(context, into)
     }
 }
 
 impl Drop for Socket {
     fn drop(&mut self) {
+        let stream = std::mem::take(&mut *self.close_state.stream());
         if self.close_state.is_aborted.load(Relaxed) {
             // This fails only if the connection has ended already.
-            let _ = self.stream.raw().and_then(|raw| raw.set_linger(Some(Duration::ZERO)));
+            let _ = stream.raw().and_then(|raw| raw.set_linger(Some(Duration::ZERO)));
         }
     }
 }
@@ -161,7 +186,7 @@ impl AsyncRead for Socket {
         let received_bytes = self.close_state.received_bytes() + (into.filled().len() - before) as u64;
         self.close_state.received_bytes.store(received_bytes, Relaxed);
         if !std::mem::replace(&mut self.has_read, true) && !is_complete_request(into.filled()) {
-            self.stream.raw()?.set_tcp_quickack(true)?;
+            self.close_state.stream().raw()?.set_tcp_quickack(true)?;
         }
         Poll::Ready(Ok(()))
     }
@@ -173,7 +198,7 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
@@ -183,12 +208,13 @@ impl AsyncWrite for Socket {
             0
         };
         let send = |socket: SockRef<'_>| socket.send_vectored_with_flags(slices, libc::MSG_NOSIGNAL | more);
-        if let Stream::Unregistered(stream) = &self.stream
+        let mut stream = self.close_state.stream();
+        if let Stream::Unregistered(stream) = &*stream
             && let Some(sent) = unless_blocked(send(stream.into()))
         {
             return Poll::Ready(sent);
         }
-        let stream = &*self.stream.register()?;
+        let stream = &*stream.register()?;
         loop {
             ready!(stream.poll_write_ready(context))?;
             if let Some(sent) = unless_blocked(stream.try_io(Interest::WRITABLE, || send(stream.into()))) {
@@ -206,7 +232,7 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(self.stream.raw()?.shutdown(Shutdown::Write))
+        Poll::Ready(self.close_state.stream().raw()?.shutdown(Shutdown::Write))
     }
 }
 
@@ -242,7 +268,7 @@ mod tests {
     async fn incomplete_request_is_acknowledged_immediately() -> io::Result<()> {
         for first in ["GET / HTTP/1.1\r\n", "POST / HTTP/1.1\r\n\r\n", "\x16\x03\x01"] {
             let (_client, socket) = connect_and_read(first).await?;
-            assert!(socket.stream.raw()?.tcp_quickack()?, "{first}");
+            assert!(socket.close_state.stream().raw()?.tcp_quickack()?, "{first}");
         }
         Ok(())
     }
@@ -260,7 +286,10 @@ mod tests {
             let mut read = Vec::new();
             tokio::try_join!(respond, client.read_to_end(&mut read))?;
             assert_eq!(
-                (read.len(), matches!(socket.stream, Stream::Registered(_))),
+                (
+                    read.len(),
+                    matches!(*socket.close_state.stream(), Stream::Registered(_))
+                ),
                 (length, is_registered)
             );
         }

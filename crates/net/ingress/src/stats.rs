@@ -15,19 +15,24 @@ const BUCKETS: usize = 8 * 25;
 /// The upper bounds of [`RouteReport::by_latency`], from about 1 ms to 17 s. Powers of two are also bounds of the finer buckets.
 pub const LATENCY_BOUNDS_US: [u64; 8] = [1 << 10, 1 << 12, 1 << 14, 1 << 16, 1 << 18, 1 << 20, 1 << 22, 1 << 24];
 
-/// Responses by status class, from 1xx to 5xx, for each service that had any. The keys are as in [`RouteReport::service`].
-pub type ResponseCounts = BTreeMap<String, [u64; 5]>;
+/// Responses by status class, from 1xx to 5xx, and then abandoned requests, for each service that had any. The keys are as in
+/// [`RouteReport::service`].
+pub type ResponseCounts = BTreeMap<String, [u64; 6]>;
 
 /// Counters of one backend of a rule, shared by all workers.
 #[derive(Debug, Default)]
 pub(crate) struct RouteStats {
     by_class: [AtomicU64; 5],
-    /// `by_class` at the last call of [`Self::take_responses`].
-    taken: [AtomicU64; 5],
+    /// `by_class` and `abandoned` at the last call of [`Self::take_responses`].
+    taken: [AtomicU64; 6],
     /// Requests retried on another replica.
     pub(crate) retries: AtomicU64,
     /// Requests that got an error response from the ingress because no replica responded.
     pub(crate) unserved: AtomicU64,
+    /// Requests whose client left before the response began.
+    pub(crate) abandoned: AtomicU64,
+    /// Requests that got 503 because the queue was full, or after waiting for too long.
+    pub(crate) shed: AtomicU64,
     /// Upgraded connections, such as WebSocket.
     pub(crate) upgrades: AtomicU64,
     total_us: AtomicU64,
@@ -66,9 +71,10 @@ impl RouteStats {
         }
     }
 
-    /// Adds the responses since the previous call to those of `service`.
+    /// Adds the responses and abandoned requests since the previous call to those of `service`.
     pub(crate) fn take_responses(&self, service: impl Fn() -> String, counts: &mut ResponseCounts) {
-        for (class, (count, taken)) in self.by_class.iter().zip(&self.taken).enumerate() {
+        let counters = self.by_class.iter().chain([&self.abandoned]);
+        for (class, (count, taken)) in counters.zip(&self.taken).enumerate() {
             let count = count.load(Relaxed);
             let new = count.saturating_sub(taken.swap(count, Relaxed));
             if new > 0 {
@@ -99,8 +105,9 @@ impl RouteStats {
     ) -> RouteReport {
         let buckets = self.buckets.get().into_iter().flat_map(|buckets| buckets.iter());
         let counts: Vec<u64> = buckets.map(|count| count.load(Relaxed)).collect();
-        let requests: u64 = counts.iter().sum();
-        let quantile = |permille| Self::quantile_us(&counts, requests, permille);
+        let responses: u64 = counts.iter().sum();
+        let abandoned = self.abandoned.load(Relaxed);
+        let quantile = |permille| Self::quantile_us(&counts, responses, permille);
         let mut by_latency = [0_u64; LATENCY_BOUNDS_US.len() + 1];
         for (index, count) in counts.iter().enumerate() {
             if let Some(total) = by_latency.get_mut(LATENCY_BOUNDS_US.partition_point(|bound| *bound < upper(index))) {
@@ -115,14 +122,16 @@ impl RouteStats {
             host: rule.host.clone(),
             path: rule.path.clone(),
             replicas,
-            requests,
+            requests: responses + abandoned,
             by_class: self.by_class.each_ref().map(|count| count.load(Relaxed)),
             retries: self.retries.load(Relaxed),
             unserved: self.unserved.load(Relaxed),
+            abandoned,
+            shed: self.shed.load(Relaxed),
             upgrades: self.upgrades.load(Relaxed),
             by_latency,
             total_us,
-            mean_us: total_us.checked_div(requests).unwrap_or(0),
+            mean_us: total_us.checked_div(responses).unwrap_or(0),
             p50_us: quantile(500),
             p99_us: quantile(990),
             p999_us: quantile(999),
@@ -174,7 +183,7 @@ pub struct RouteReport {
     pub path: PathPattern,
     /// Number of replicas that currently receive requests.
     pub replicas: usize,
-    /// Number of requests that got a response.
+    /// Number of requests that got a response, or were abandoned.
     pub requests: u64,
     /// Responses by status class, from 1xx to 5xx.
     pub by_class: [u64; 5],
@@ -182,6 +191,12 @@ pub struct RouteReport {
     pub retries: u64,
     /// Requests that got an error response from the ingress because no replica responded.
     pub unserved: u64,
+    /// Requests whose client left before the response began.
+    #[serde(default)]
+    pub abandoned: u64,
+    /// Requests that got 503 because the queue was full, or after waiting for too long.
+    #[serde(default)]
+    pub shed: u64,
     /// Upgraded connections, such as WebSocket.
     pub upgrades: u64,
     /// Responses by time to first byte: up to each of [`LATENCY_BOUNDS_US`] and above the previous one, and then the rest.
@@ -244,10 +259,11 @@ mod tests {
         };
         stats.record_response(200, 1);
         stats.record_response(503, 1);
-        assert_eq!(take(), Some([0, 1, 0, 0, 1]));
+        assert_eq!(take(), Some([0, 1, 0, 0, 1, 0]));
         assert_eq!(take(), None);
         stats.record_response(404, 1);
-        assert_eq!(take(), Some([0, 0, 0, 1, 0]));
+        stats.abandoned.fetch_add(2, Relaxed);
+        assert_eq!(take(), Some([0, 0, 0, 1, 0, 2]));
         let report = report_of(&stats);
         assert_eq!(report.by_class, [0, 1, 0, 1, 1]);
     }

@@ -31,6 +31,8 @@ const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 /// All rules of a node, with their counters. Clones are cheap.
 #[derive(Clone, Default)]
 pub struct Table {
+    /// Increases with each table that an ingress applies.
+    pub(crate) generation: u64,
     snapshot: IngressSnapshot,
     owners: OrdMap<Owner, Arc<[Placement]>>,
     default: ListenerRules,

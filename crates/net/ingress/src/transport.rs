@@ -30,7 +30,8 @@ pub(crate) struct Transport {
     pub(crate) written_bytes: Cell<u64>,
 }
 
-/// The read half of a connection.
+/// The read half of a connection. A clone keeps that half open.
+#[derive(Clone)]
 pub(crate) struct Reader(Rc<Transport>);
 
 /// The write half of a connection, which is shut down when it is dropped. Written bytes must be flushed.

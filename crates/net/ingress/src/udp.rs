@@ -1,7 +1,8 @@
 //! Relays the datagrams of a UDP listener. One worker serves a listener, so a client has one session.
 //!
 //! A session is a socket to one replica. Its replies leave through the listener's socket, and so have the address that the client has
-//! sent to. Nothing is queued: a datagram that does not fit in a socket's buffer is dropped.
+//! sent to. Nothing is queued: a datagram that does not fit in a socket's buffer is dropped. So is one for a service
+//! that is asleep, which it wakes.
 //!
 //! **Invariant:** no datagram goes to a replica that is not in the table, or past a rule that no longer admits its client.
 
@@ -20,10 +21,11 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio_util::sync::CancellationToken;
 
+use crate::demand::Counting;
+use crate::leasing::{LeaseError, lease_now};
 use crate::limits::{ACCEPT_BACKOFF, UDP_DRAIN_TIMEOUT};
 use crate::port::{Entrance, Port};
 use crate::relay::{RelayError, StreamRecord, admit};
-use crate::routing::BackendHint;
 use crate::rule::Rule;
 use crate::table::Table;
 use crate::upstream::{Lease, Upstream, micros};
@@ -137,20 +139,19 @@ impl UdpListener {
         client: SocketAddr,
     ) -> Result<Rc<Session>, RelayError> {
         let mut record = StreamRecord::new(&self.worker, port, client.ip(), "");
-        let hint = BackendHint {
-            now_us: record.started_us,
-            ..BackendHint::default()
-        };
         let backend = rule.backends.next();
         let pool = self.worker.routing.pool(backend);
-        let upstream = pool.as_ref().and_then(|pool| pool.pick(hint));
-        let status = upstream
+        let lease = pool
+            .as_ref()
+            .and_then(|pool| lease_now(&self.worker, pool, Counting::Arrival));
+        let status = lease
             .as_ref()
             .map_or(StatusCode::SERVICE_UNAVAILABLE, |_| StatusCode::OK);
         backend.stats.record_response(status.as_u16(), 0);
-        pool.ok_or(RelayError::NoBackend)?;
+        pool.ok_or(LeaseError::NoBackend)?;
         record.entry.service = table.service_of(backend);
-        let upstream = upstream.ok_or(RelayError::NoReplica)?;
+        let lease = lease.ok_or(LeaseError::NoReplica)?;
+        let upstream = Rc::clone(lease.upstream());
         record.entry.replica = Some(upstream.replica().to_string());
         let session = Rc::new(Session {
             client,
@@ -163,14 +164,13 @@ impl UdpListener {
             linger: Cell::default(),
         });
         self.worker.common.connections.fetch_add(1, Relaxed);
-        tokio::task::spawn_local(Rc::clone(self).run(Rc::clone(&session), record));
+        tokio::task::spawn_local(Rc::clone(self).run(Rc::clone(&session), lease, record));
         Ok(session)
     }
 
     /// Relays the replies of a session until it ends.
-    async fn run(self: Rc<Self>, session: Rc<Session>, mut record: StreamRecord) {
+    async fn run(self: Rc<Self>, session: Rc<Session>, mut lease: Lease, mut record: StreamRecord) {
         let worker = &self.worker;
-        let _lease = Lease::new(Rc::clone(&session.upstream), Rc::clone(&worker.clock), 0);
         let ended = async {
             session.ended.cancelled().await;
             tokio::time::sleep(session.linger.get()).await;
@@ -186,6 +186,8 @@ impl UdpListener {
             session
                 .upstream
                 .cool_down_until((worker.clock)().saturating_add(cooldown_us));
+        } else {
+            lease.complete();
         }
         if !session.ended.is_cancelled() {
             self.sessions.borrow_mut().remove(&session.client);

@@ -15,7 +15,7 @@ pub(crate) fn join(
     delivery: Rc<Delivery>,
     from_client: OnUpgrade,
     mut replica: impl AsyncRead + AsyncWrite + Unpin + 'static,
-    lease: Lease,
+    mut lease: Lease,
 ) {
     tokio::task::spawn_local(async move {
         let joined = async {
@@ -26,6 +26,6 @@ pub(crate) fn join(
         if let Err(error) = joined.await {
             tracing::debug!(%error, "upgraded connection failed");
         }
-        drop(lease);
+        lease.complete();
     });
 }

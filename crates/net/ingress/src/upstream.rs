@@ -20,8 +20,10 @@ use socket2::SockRef;
 use tokio::net::TcpStream;
 
 use crate::backend_tls::BackendTls;
+use crate::demand::{Outcome, Queue};
 use crate::http1::{Connection, ResponseBody};
 use crate::limits::{HANDSHAKE_TIMEOUT, SEND_BUFFER_BYTES, TCP_KEEPALIVE};
+use crate::load::ReplicaLoad;
 use crate::request_body::ClientBody;
 use crate::transport::Stream;
 
@@ -71,12 +73,17 @@ pub(crate) struct Address {
 pub(crate) struct Upstream {
     pub(crate) address: Address,
     pub(crate) protocol: UpstreamProtocol,
+    pub(crate) load: Arc<ReplicaLoad>,
+    /// Set while the frontend has a demand policy.
+    queue: RefCell<Option<Arc<Queue>>>,
     tls: Option<Arc<BackendTls>>,
     /// Replaces the address of the backend.
     external: RefCell<Option<(Target, Dialer)>>,
     idle: RefCell<Vec<Idle>>,
     shared: RefCell<Option<Http2>>,
+    /// The number of leases, and of those among them that are no demand.
     in_flight: Cell<u32>,
+    exempt: Cell<u32>,
     is_retired: Cell<bool>,
     cooldown_until_us: Cell<u64>,
 }
@@ -87,15 +94,23 @@ struct Idle {
 }
 
 impl Upstream {
-    pub(crate) fn new(address: Address, protocol: UpstreamProtocol, tls: Option<Arc<BackendTls>>) -> Self {
+    pub(crate) fn new(
+        address: Address,
+        protocol: UpstreamProtocol,
+        tls: Option<Arc<BackendTls>>,
+        load: Arc<ReplicaLoad>,
+    ) -> Self {
         Self {
             address,
             protocol,
+            load,
+            queue: RefCell::default(),
             tls,
             external: RefCell::default(),
             idle: RefCell::default(),
             shared: RefCell::default(),
             in_flight: Cell::new(0),
+            exempt: Cell::new(0),
             is_retired: Cell::new(false),
             cooldown_until_us: Cell::new(0),
         }
@@ -105,6 +120,18 @@ impl Upstream {
     pub(crate) fn set_external(&self, name: &str, dialer: Dialer) {
         let target = Target::new(Scheme::Other, name, self.address.address.port());
         *self.external.borrow_mut() = Some((target, dialer));
+    }
+
+    /// Sets the queue that counts the leases. The open ones move too, so that a stream keeps awake a service that has just got a policy.
+    pub(crate) fn set_queue(&self, queue: Option<Arc<Queue>>) {
+        let requests = self.in_flight.get() - self.exempt.get();
+        let mut own = self.queue.borrow_mut();
+        match (&*own, &queue) {
+            (None, Some(new)) if requests > 0 => new.add_active(requests),
+            (Some(old), None) => old.remove_active(requests),
+            (None | Some(_), Some(_)) | (None, None) => {}
+        }
+        *own = queue;
     }
 
     pub(crate) const fn replica(&self) -> ReplicaId {
@@ -138,6 +165,7 @@ impl Upstream {
 
     pub(crate) fn cool_down_until(&self, us: u64) {
         self.cooldown_until_us.set(us);
+        self.load.fail_until(us);
     }
 
     /// Takes the most recently used idle connection, if it has been idle for at most `age_max`.
@@ -251,24 +279,44 @@ pub(crate) struct Lease {
     upstream: Rc<Upstream>,
     clock: Rc<dyn Fn() -> u64>,
     idle_max: usize,
+    outcome: Outcome,
 }
 
 impl Lease {
-    pub(crate) fn new(upstream: Rc<Upstream>, clock: Rc<dyn Fn() -> u64>, idle_max: usize) -> Self {
+    /// Takes over a request that has been added to the upstream's load and queue.
+    pub(crate) fn new(upstream: Rc<Upstream>, clock: Rc<dyn Fn() -> u64>, idle_max: usize, is_demand: bool) -> Self {
         upstream.in_flight.set(upstream.in_flight.get() + 1);
+        upstream.exempt.set(upstream.exempt.get() + u32::from(!is_demand));
         Self {
             upstream,
             clock,
             idle_max,
+            outcome: if is_demand {
+                Outcome::Incomplete
+            } else {
+                Outcome::Exempt
+            },
         }
+    }
+
+    pub(crate) const fn upstream(&self) -> &Rc<Upstream> {
+        &self.upstream
     }
 
     pub(crate) fn replica(&self) -> ReplicaId {
         self.upstream.replica()
     }
 
+    /// Notes that the replica has answered to the end.
+    pub(crate) fn complete(&mut self) {
+        if self.outcome == Outcome::Incomplete {
+            self.outcome = Outcome::Completed;
+        }
+    }
+
     /// Completes the request, and returns its connection to the pool if it is reusable.
-    pub(crate) fn finish(self, body: ResponseBody) {
+    pub(crate) fn finish(mut self, body: ResponseBody) {
+        self.complete();
         if let Some(connection) = body.into_connection() {
             self.upstream.release(connection, (self.clock)(), self.idle_max);
         }
@@ -277,8 +325,13 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        self.upstream
-            .in_flight
-            .set(self.upstream.in_flight.get().saturating_sub(1));
+        let upstream = &self.upstream;
+        upstream.in_flight.set(upstream.in_flight.get() - 1);
+        let is_exempt = self.outcome == Outcome::Exempt;
+        upstream.exempt.set(upstream.exempt.get() - u32::from(is_exempt));
+        match &*upstream.queue.borrow() {
+            Some(queue) => queue.end(&upstream.load, self.outcome),
+            None => upstream.load.end(),
+        }
     }
 }

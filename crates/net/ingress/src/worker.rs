@@ -32,8 +32,8 @@ impl Worker {
         let clock: Rc<dyn Fn() -> u64> = Rc::new(move || env.monotonic_us());
         Self {
             slots: Rc::new(Slots::new(Arc::clone(&common), workers)),
+            routing: Routing::new(Arc::clone(&common.demand)),
             common,
-            routing: Routing::default(),
             external: ExternalClient::default(),
             shares: Shares::new(Rc::clone(&clock)),
             clock,

@@ -118,7 +118,20 @@ async fn stats(global: &Global, node: Option<String>) -> Outcome {
         None => ready_nodes(global).await?,
     };
     let mut table = Table::new(&[
-        "NODE", "RULE", "SERVICE", "REPLICAS", "REQUESTS", "2XX", "3XX", "4XX", "5XX", "RETRIES", "P50", "P99",
+        "NODE",
+        "RULE",
+        "SERVICE",
+        "REPLICAS",
+        "REQUESTS",
+        "2XX",
+        "3XX",
+        "4XX",
+        "5XX",
+        "ABANDONED",
+        "SHED",
+        "RETRIES",
+        "P50",
+        "P99",
     ])
     .wide(&["UNSERVED", "UPGRADES", "OWNER"]);
     for name in names {
@@ -141,6 +154,8 @@ async fn stats(global: &Global, node: Option<String>) -> Outcome {
                 class(2),
                 class(3),
                 class(4),
+                route.abandoned.to_string(),
+                route.shed.to_string(),
                 route.retries.to_string(),
                 ms(route.p50_us),
                 ms(route.p99_us),
@@ -153,6 +168,7 @@ async fn stats(global: &Global, node: Option<String>) -> Outcome {
                 "requests": route.requests, "by_class": route.by_class, "retries": route.retries, "unserved": route.unserved,
                 "upgrades": route.upgrades, "mean_us": route.mean_us, "p50_us": route.p50_us, "p99_us": route.p99_us,
                 "p999_us": route.p999_us, "route": route.route, "position": route.position,
+                "abandoned": route.abandoned, "shed": route.shed,
             });
             table.push(format!("{name} {rule}"), cells, json);
         }

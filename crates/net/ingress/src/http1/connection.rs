@@ -17,7 +17,7 @@ use super::upload::Upload;
 use super::{ExchangeError, encode};
 use crate::headers::Outgoing;
 use crate::request_body::ClientBody;
-use crate::transport::{Stream, Writer};
+use crate::transport::{Reader, Stream, Writer};
 
 /// An idle HTTP/1.1 connection to a replica.
 pub(crate) struct Connection {
@@ -51,6 +51,10 @@ impl Connection {
     /// Like `is_reusable`, but checks the socket at the cost of a system call.
     pub(crate) fn is_usable(&self) -> bool {
         self.buffer.reader.is_idle()
+    }
+
+    pub(crate) fn reader(&self) -> Reader {
+        self.buffer.reader.clone()
     }
 
     /// Sends a request and waits for the response head.

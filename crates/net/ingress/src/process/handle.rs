@@ -1,8 +1,11 @@
 //! The agent's handle to the ingress process.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use gantry_daemon::{Launcher, ProcessError};
+use gantry_model::ServiceId;
+use gantry_model::demand::Flow;
 
 use super::NAME;
 use super::wire::Request;
@@ -75,6 +78,23 @@ impl Handle {
     /// Fails if the process is unreachable.
     pub async fn take_responses(&self) -> Result<ResponseCounts, ProcessError> {
         self.0.call(Request::TakeResponses).await
+    }
+
+    /// Returns the flows since the previous call, also if another agent made it.
+    ///
+    /// # Errors
+    /// Fails if the process is unreachable.
+    pub async fn take_demand(&self) -> Result<BTreeMap<ServiceId, Flow>, ProcessError> {
+        self.0.call(Request::TakeDemand).await
+    }
+
+    /// Completes once a request has begun to wait for a wake-up since the last call of [`Self::take_demand`]. It is cancel-safe.
+    ///
+    /// # Errors
+    /// Fails if the process is unreachable.
+    pub async fn wait_for_demand(&self) -> Result<(), ProcessError> {
+        while !self.0.call::<bool>(Request::WaitForDemand).await? {}
+        Ok(())
     }
 
     /// Requests that the process drain its connections and exit.

@@ -24,6 +24,9 @@ const ROUTING_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks for remaining connections.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// How long a poll for demand stays open. The agent gives up on a call after 10 s.
+const DEMAND_POLL_TIMEOUT: Duration = Duration::from_secs(8);
+
 /// Runs the process until the agent stops it or another process replaces it. The configuration is read from standard
 /// input. `confine` is called before the process starts a thread or accepts a client, and may take away everything but the right to
 /// bind ports and to read the files for names and CA certificates.
@@ -63,6 +66,11 @@ impl Service for Server {
             Request::Change(change) => self.apply_delta(*change).await,
             Request::Report => Ok(Response::Report(Box::new(self.ingress.report()))),
             Request::TakeResponses => Ok(Response::Counts(self.ingress.take_responses())),
+            Request::TakeDemand => Ok(Response::Demand(self.ingress.take_demand())),
+            Request::WaitForDemand => {
+                let waited = tokio::time::timeout(DEMAND_POLL_TIMEOUT, self.ingress.wait_for_demand()).await;
+                Ok(Response::NeedsWakeUp(waited.is_ok()))
+            }
             Request::Shutdown => {
                 self.shutdown.cancel();
                 Ok(Response::ShuttingDown)

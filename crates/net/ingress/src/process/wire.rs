@@ -1,5 +1,9 @@
 //! The requests of the agent to the ingress process, and their responses.
 
+use std::collections::BTreeMap;
+
+use gantry_model::ServiceId;
+use gantry_model::demand::Flow;
 use serde::{Deserialize, Serialize};
 
 use crate::snapshot::SnapshotDelta;
@@ -11,6 +15,9 @@ pub(super) enum Request {
     Change(Box<SnapshotDelta>),
     Report,
     TakeResponses,
+    TakeDemand,
+    /// A long poll. The response is whether a request needs a wake-up.
+    WaitForDemand,
     Shutdown,
 }
 
@@ -22,5 +29,7 @@ pub(super) enum Response {
     Changed(Vec<String>),
     Report(Box<Report>),
     Counts(ResponseCounts),
+    Demand(BTreeMap<ServiceId, Flow>),
+    NeedsWakeUp(bool),
     ShuttingDown,
 }

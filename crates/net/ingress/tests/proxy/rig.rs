@@ -9,9 +9,10 @@ use std::time::Duration;
 use gantry_env::System;
 use gantry_ingress::{Certificates, Config, Ingress, Limits, Report, SnapshotDelta, Table};
 use gantry_model::assignment::{Endpoint, FrontendAssignment, FrontendIngress};
+use gantry_model::demand::DemandPolicy;
 use gantry_model::object::Slot;
 use gantry_model::spec::IngressRule;
-use gantry_model::{NodeId, ReplicaId, ServiceId};
+use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId};
 use tokio::runtime::Runtime;
 
 /// Timeout that is reached only if something hangs.
@@ -220,6 +221,19 @@ impl Rig {
         self.ingress.report()
     }
 
+    pub fn needs_wake_up(&self) -> bool {
+        self.wait_for_demand(Duration::ZERO)
+    }
+
+    pub fn until_wake_up(&self) {
+        assert!(self.wait_for_demand(TIMEOUT), "no request has asked for a wake-up");
+    }
+
+    fn wait_for_demand(&self, within: Duration) -> bool {
+        let waiting = async { tokio::time::timeout(within, self.ingress.wait_for_demand()).await };
+        self.runtime.block_on(waiting).is_ok()
+    }
+
     pub fn http(&self) -> SocketAddr {
         self.report()
             .http
@@ -278,6 +292,32 @@ pub fn service(rules: Vec<IngressRule>, replicas: &[u64]) -> FrontendAssignment 
         ..FrontendIngress::default()
     });
     service
+}
+
+/// Returns the policy of a service with a limit per replica.
+pub fn limited(max_concurrency: u32) -> DemandPolicy {
+    DemandPolicy {
+        max_concurrency: Some(max_concurrency),
+        can_sleep: false,
+        ..awake()
+    }
+}
+
+/// Returns the policy of a service that can sleep.
+pub fn awake() -> DemandPolicy {
+    DemandPolicy {
+        can_sleep: true,
+        queue_size: 1024,
+        queue_timeout: DurationMs::secs(600),
+        ..DemandPolicy::default()
+    }
+}
+
+pub fn asleep() -> DemandPolicy {
+    DemandPolicy {
+        is_asleep: true,
+        ..awake()
+    }
 }
 
 pub fn rule(host: &str, path: &str, port: u16) -> IngressRule {

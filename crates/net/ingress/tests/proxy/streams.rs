@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gantry_ingress::{Certificates, Table};
-use gantry_model::DurationMs;
 use gantry_model::spec::UpstreamProtocol;
+use gantry_model::{DurationMs, ServiceId};
 use hyper::body::{Body, Frame, Incoming};
 use hyper::client::conn::http2::SendRequest;
 use hyper::{Request, Response};
@@ -19,7 +19,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
-use super::rig::{Client, Rig, TIMEOUT, address, read_body, read_head, rule, service};
+use super::rig::{Client, Rig, TIMEOUT, address, asleep, awake, read_body, read_head, rule, service, until};
 
 /// Every timeout of the ingress under test.
 const LIMIT: DurationMs = DurationMs::secs(3);
@@ -253,4 +253,36 @@ fn idle_grpc_streams_outlast_timeouts_new_tables_and_a_drain() {
         .runtime
         .block_on(async { tokio::time::timeout(3 * TIMEOUT, scenario).await });
     finished.expect("nothing hangs");
+}
+
+#[test]
+fn a_grpc_call_waits_for_a_wake_up_and_completes_with_its_stream() {
+    let (rig, replica) = start(UpstreamProtocol::H2c);
+    let mut route = rule("*", "/", replica.local_addr().expect("bound").port());
+    route.backends[0].protocol = UpstreamProtocol::H2c;
+    let mut frontend = service(vec![route], &[1]);
+    frontend.demand = Some(Box::new(asleep()));
+    rig.apply(std::slice::from_ref(&frontend));
+    let (calls, mut received) = mpsc::unbounded_channel();
+    rig.runtime.spawn(serve_http2(replica, calls));
+    let to = rig.http();
+    let started = rig.runtime.spawn(async move {
+        let stream = tokio::net::TcpStream::connect(to).await.expect("a connection");
+        let connected = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await;
+        let (mut client, connection) = connected.expect("a handshake");
+        tokio::spawn(connection);
+        call(&mut client, &mut received, "application/grpc", MESSAGE).await
+    });
+    rig.until_wake_up();
+    frontend.demand = Some(Box::new(awake()));
+    rig.apply(&[frontend]);
+    let started = rig.runtime.block_on(started).expect("no panic");
+    let (events, body) = mpsc::unbounded_channel();
+    assert!(started.respond.send(ChannelBody(body)).is_ok());
+    let _response = rig.runtime.block_on(started.response).expect("no panic");
+    let take_flow = || rig.ingress.take_demand().remove(&ServiceId(1)).unwrap_or_default();
+    let flow = take_flow();
+    assert_eq!((flow.arrived, flow.active, flow.completed), (1, 1, 0));
+    drop(events);
+    until("it completes", || take_flow().completed == 1);
 }

@@ -5,6 +5,8 @@ use std::net::{Ipv4Addr, Shutdown, SocketAddr, UdpSocket};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use gantry_model::ServiceId;
+use gantry_model::demand::{DemandPolicy, Flow};
 use gantry_model::resource::ListenerProtocol::{Https, Tcp, TlsPassthrough, TlsTerminate, Udp};
 use gantry_model::spec::{IngressTls, Protocol, WeightedBackend};
 use rustls::{ServerConnection, StreamOwned};
@@ -12,7 +14,7 @@ use socket2::SockRef;
 
 use super::fixture::{Fixture, connect, get, serve};
 use super::pki::{Authority, Identity};
-use crate::rig::{TIMEOUT, address, replicas, until};
+use crate::rig::{TIMEOUT, address, asleep, awake, replicas, until};
 
 /// Speaks first, and answers only after the client's EOF.
 fn converse(greeting: u8, mut stream: impl Read + Write) -> io::Result<()> {
@@ -271,4 +273,71 @@ fn an_idle_udp_session_ends() {
     client.send(b"?").expect("a query");
     replica.recv(&mut [0]).expect("the query");
     until("the session ends", || fixture.rig.ingress.connections() == 0);
+}
+
+fn set_policy(fixture: &mut Fixture, policy: DemandPolicy) {
+    fixture.frontends[0].demand = Some(Box::new(policy));
+    fixture.apply();
+}
+
+fn take_flow(fixture: &Fixture) -> Flow {
+    let mut flows = fixture.rig.ingress.take_demand();
+    flows.remove(&ServiceId(1)).unwrap_or_default()
+}
+
+#[test]
+fn a_connection_wakes_its_service_and_may_send_its_eof_while_it_waits() {
+    let mut fixture = Fixture::new(|_| {});
+    fixture.listen(5432, Tcp, "*");
+    let backend = tcp_backend(&mut fixture, b'a', 1);
+    fixture.route("*", vec![backend]);
+    set_policy(&mut fixture, asleep());
+    let mut open = fixture.connect(5432);
+    let mut ended = fixture.connect(5432);
+    ended.write_all(b"b").expect("an upload");
+    ended.shutdown(Shutdown::Write).expect("a half-close");
+    fixture.rig.until_wake_up();
+    until("both wait", || take_flow(&fixture).waiting == 2);
+    set_policy(&mut fixture, awake());
+    assert_eq!(
+        [greeting(&mut open), greeting(&mut ended), greeting(&mut ended)],
+        ['a', 'a', 'b']
+    );
+    until("one is left", || take_flow(&fixture).active == 1);
+    drop(open);
+    until("none is left", || take_flow(&fixture).is_idle());
+}
+
+#[test]
+fn a_passed_through_handshake_waits_for_a_wake_up() {
+    let authority = Authority::new("backend");
+    let mut fixture = Fixture::new(|_| {});
+    fixture.listen(443, TlsPassthrough, "*");
+    let backend = tls_backend(&mut fixture, &authority.issue(&["db.test"]), &authority);
+    fixture.route("db.test", vec![backend]);
+    set_policy(&mut fixture, asleep());
+    let stream = fixture.connect(443);
+    std::thread::scope(|scope| {
+        let client = scope.spawn(|| greeting(&mut authority.connect(stream, "db.test", None).expect("a handshake")));
+        fixture.rig.until_wake_up();
+        assert_eq!(take_flow(&fixture).waiting, 1);
+        set_policy(&mut fixture, awake());
+        assert_eq!(client.join().expect("no panic"), 'p');
+    });
+}
+
+#[test]
+fn a_datagram_wakes_its_service_and_a_session_keeps_it_awake() {
+    let mut fixture = Fixture::new(|_| {});
+    fixture.listen(53, Udp, "*");
+    let backend = udp_backend(&mut fixture, 1);
+    fixture.route("*", vec![backend]);
+    set_policy(&mut fixture, asleep());
+    let client = udp_client(fixture.socket(Protocol::Udp, 53).expect("the port is bound"));
+    client.send(b"?").expect("a query");
+    fixture.rig.until_wake_up();
+    assert_eq!(take_flow(&fixture).arrived, 1);
+    set_policy(&mut fixture, awake());
+    assert!(query(&client).starts_with('1'));
+    assert_eq!(take_flow(&fixture).active, 1);
 }

@@ -24,6 +24,7 @@ use tokio::time::timeout;
 use crate::config::Config;
 use crate::conntrack::{self, RemovedEndpoints};
 use crate::conntrack_cleaner::ConntrackCleaner;
+use crate::demand::{ConnectionDemand, DemandTracker};
 use crate::encrypted::TunnelStatus;
 use crate::endpoint::{self, Endpoint, HostEntries};
 use crate::firewall::{Anchor, Firewall, FirewallReport, Requirements, poll_legacy};
@@ -35,6 +36,7 @@ use crate::netfilter::Netfilter;
 use crate::nft_comparison::is_modified;
 use crate::node::{self, Names};
 use crate::probes::Prober;
+use crate::spare_namespaces::SpareNamespaces;
 use crate::tcp_endpoints::TcpEndpoints;
 use crate::tunnel::{DegradedPath, Tunnels};
 use crate::udp_endpoints::UdpEndpoints;
@@ -65,7 +67,7 @@ pub struct NetworkProblems {
     pub paths: Vec<DegradedPath>,
     /// The number of nodes to which replica traffic is sent without encryption.
     pub unencrypted_paths: usize,
-    /// Rules of the host firewall, each with a hint.
+    /// Rules of the host firewall and missing features of netfilter, each with a hint.
     pub firewall: Vec<String>,
 }
 
@@ -83,10 +85,12 @@ pub struct NodeDatapath {
     anchor: Anchor,
     prober: Arc<Prober>,
     floating: watch::Sender<Assigned>,
+    demand: DemandTracker,
     udp_endpoints: UdpEndpoints,
     tcp_endpoints: TcpEndpoints,
     /// Deletes unreplied connections shortly after their endpoint is removed.
     conntrack_cleaner: ConntrackCleaner,
+    spare_namespaces: SpareNamespaces,
     /// Notified after each applied plan.
     plan_applied: Notify,
     /// Write-locked while all replica links are checked, so that none is partially created.
@@ -119,17 +123,20 @@ impl NodeDatapath {
         let netfilter = Arc::new(Netfilter::default());
         let filter = LinkFilter::new(&names, SERVICE_PROTOCOL.into());
         let watch = DriftWatcher::start(tables, filter, Arc::clone(&netfilter), poll_legacy)?;
+        let firewall = Firewall::new(&names.table);
         Ok(Self {
             links: Links::open(&Handle::current())?,
             applied: Mutex::new(None),
             link_settings: ArcSwapOption::empty(),
-            firewall: Firewall::new(&names.table),
+            demand: DemandTracker::new(&names.table, Arc::clone(&netfilter), firewall.denies()),
+            firewall,
             anchor: Anchor::new(anchor_dir, &names),
             prober: Arc::new(Prober::new(&names)),
             floating: watch::Sender::default(),
             udp_endpoints: UdpEndpoints::default(),
             tcp_endpoints: TcpEndpoints::default(),
             conntrack_cleaner: ConntrackCleaner::default(),
+            spare_namespaces: SpareNamespaces::start(),
             tunnels: Tunnels::start(&names, watch.link_notifier()),
             watch,
             netfilter,
@@ -167,13 +174,23 @@ impl NodeDatapath {
         NetworkProblems {
             paths: self.tunnels.degraded_paths(),
             unencrypted_paths: self.tunnels.unencrypted_paths(),
-            firewall: [self.firewall.report().blocking_rules, self.watch.rule_conflicts()].concat(),
+            firewall: [
+                self.firewall.report().blocking_rules,
+                self.watch.rule_conflicts(),
+                self.demand.problems(),
+            ]
+            .concat(),
         }
     }
 
     /// Returns the prober of this datapath.
     pub fn prober(&self) -> Arc<Prober> {
         Arc::clone(&self.prober)
+    }
+
+    /// Returns the measurement of the connections to the frontends that have a demand policy.
+    pub fn connection_demand(&self) -> ConnectionDemand {
+        self.demand.demand()
     }
 
     /// Returns the task that answers ARP for the floating addresses of the applied plans.
@@ -193,6 +210,7 @@ impl NodeDatapath {
     /// Fails if the kernel rejects a change; the next apply is then a full one. An unreachable node is not an error.
     pub async fn apply(&self, plan: &Plan) -> Result<Report, NetworkError> {
         let mut applied = self.applied.lock().await;
+        self.demand.prepare(&self.watch, &plan.demand).await;
         let report = match applied.take() {
             None => self.apply_all(plan).await?,
             Some(before) => self.apply_change(&before, plan).await?,
@@ -232,6 +250,8 @@ impl NodeDatapath {
                 self.ensure_links(plan).await?;
                 // The firewall may have been reloaded while no agent ran.
                 self.firewall.allow(Requirements::of_plan(plan)).await;
+                self.demand.prepare(&self.watch, &plan.demand).await;
+                self.demand.commit(&plan.demand);
                 self.set_floating(plan);
                 return Ok(Report::default());
             }
@@ -364,6 +384,7 @@ impl NodeDatapath {
         let unreachable = self.set_routes(plan, &plan.routes).await?;
         self.ensure_flow_table(plan, false).await?;
         self.replace_rules(plan).await?;
+        self.demand.commit(&plan.demand);
         self.delete_stale_flows(plan).await?;
         Ok(Report {
             changed: true,
@@ -395,6 +416,8 @@ impl NodeDatapath {
             self.ensure_links(plan).await?;
             self.remove_stale_routes(plan).await?;
             self.ensure_flow_table(plan, false).await?;
+        } else if plan.loopback_ports && !before.plan.loopback_ports {
+            node::allow_loopback_sources(&self.links, &self.names, plan).await?;
         }
         for subnet in &change.routes_removed {
             self.links.delete_route(*subnet).await?;
@@ -410,6 +433,7 @@ impl NodeDatapath {
         let unreachable = self.set_routes(plan, &desired).await?;
         self.reconfigure_replicas(&before.plan, plan).await?;
         self.commit_rules(&change, plan).await?;
+        self.demand.commit(&plan.demand);
         conntrack::delete_stale(&self.netfilter, change.stale_flows.clone()).await?;
         if !change.endpoints_removed.is_empty() {
             self.clean_conntrack(plan, &change.endpoints_removed).await?;
@@ -647,7 +671,8 @@ impl NodeDatapath {
             ipv6,
             pools: &link_settings.pools,
         };
-        endpoint::attach(&self.links, &path, &endpoint).await?;
+        let inside = self.spare_namespaces.open_or_take(&path).await?;
+        endpoint::attach_namespace(&self.links, &inside, &endpoint).await?;
         Ok(path)
     }
 
@@ -715,6 +740,7 @@ impl NodeDatapath {
         let mut applied = self.applied.lock().await;
         *applied = None;
         self.link_settings.store(None);
+        self.demand.stop().await;
         self.prober.teardown(&self.links).await?;
         self.watch.tracked(nft::delete_table(&self.names.table)).await?;
         let flows = flows::table(&self.names.table);

@@ -1,15 +1,19 @@
 //! Blocking netlink requests, and the framing of messages that no crate decodes for us (linux/netlink.h).
 
 use std::io;
+use std::net::IpAddr;
 
+use gantry_model::spec::Protocol;
 use rtnetlink::packet_core::{
-    NLMSG_ERROR, NetlinkBuffer, NetlinkDeserializable, NetlinkHeader, NetlinkMessage, NetlinkPayload,
-    NetlinkSerializable,
+    NLA_TYPE_MASK, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkDeserializable, NetlinkHeader, NetlinkMessage,
+    NetlinkPayload, NetlinkSerializable,
 };
 use rtnetlink::sys::{Socket, SocketAddr};
 
 /// `nlmsghdr`
 pub(crate) const HEADER_LENGTH: usize = 16;
+/// The kernel splits a dump into datagrams of at most this size.
+const DUMP_BYTES_MAX: usize = 32_768;
 
 /// Opens a socket to the kernel in the calling thread's network namespace.
 pub(crate) fn open(protocol: isize) -> io::Result<Socket> {
@@ -86,14 +90,60 @@ pub(crate) fn messages(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     })
 }
 
-/// Returns the value of the first attribute of a type.
-pub(crate) fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
+/// Sends the request for a netfilter dump, and passes the attributes of each response to `receive`.
+pub(crate) fn dump(socket: &Socket, request: &[u8], mut receive: impl FnMut(&[u8])) -> io::Result<()> {
+    socket.send(request, 0)?;
+    let mut buffer = Vec::with_capacity(DUMP_BYTES_MAX);
     loop {
-        let length = usize::from(u16::from_ne_bytes(*attributes.first_chunk()?));
-        let kind = u16::from_ne_bytes(*attributes.get(2..)?.first_chunk()?);
-        if kind == wanted {
-            return attributes.get(4..length);
+        buffer.clear();
+        socket.recv(&mut buffer, 0)?;
+        for (kind, body) in messages(&buffer) {
+            if kind == NLMSG_DONE || kind == NLMSG_ERROR {
+                // Both start with an error code.
+                return outcome((NLMSG_ERROR, body)).unwrap_or(Ok(()));
+            }
+            receive(body.get(4..).unwrap_or_default());
         }
-        attributes = attributes.get(length.max(4).next_multiple_of(4)..)?;
+    }
+}
+
+/// Iterates over the type, without its flags, and the value of each attribute.
+pub(crate) fn attributes(mut rest: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    std::iter::from_fn(move || {
+        let length = usize::from(u16::from_ne_bytes(*rest.first_chunk()?));
+        let kind = u16::from_ne_bytes(*rest.get(2..)?.first_chunk()?);
+        let value = rest.get(4..length)?;
+        rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some((kind & NLA_TYPE_MASK, value))
+    })
+}
+
+/// Returns the value of the first attribute of a type.
+pub(crate) fn attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
+    attributes(bytes).find_map(|(kind, value)| (kind == wanted).then_some(value))
+}
+
+/// Returns the value at a path of nested attributes.
+pub(crate) fn nested<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
+    path.iter().try_fold(bytes, |bytes, kind| attribute(bytes, *kind))
+}
+
+/// Returns the big-endian number at the start of an attribute.
+pub(crate) fn number(bytes: &[u8], wanted: u16) -> Option<u32> {
+    Some(u32::from_be_bytes(*attribute(bytes, wanted)?.first_chunk()?))
+}
+
+/// Parses an address of either family.
+pub(crate) fn address(bytes: &[u8]) -> Option<IpAddr> {
+    let ipv4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+}
+
+/// Parses an IP protocol number.
+pub(crate) const fn protocol(number: u8) -> Option<Protocol> {
+    match number {
+        6 => Some(Protocol::Tcp),
+        17 => Some(Protocol::Udp),
+        _ => None,
     }
 }

@@ -149,7 +149,7 @@ impl MatchKey {
     }
 
     /// Returns the match key for an entry's key, or `None` if entries never have such a key.
-    const fn of(key: Key) -> Option<Self> {
+    pub(crate) const fn of(key: Key) -> Option<Self> {
         match key {
             Key::Address(_) | Key::Ipv6(_) => Some(Self::Address),
             Key::Port(..) => Some(Self::Port),

@@ -14,8 +14,8 @@ use crate::{Command, MatchKey, Plan, Rule, SetKind, StaleFlows};
 /// The changes that turn one plan into another.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Change {
-    /// Whether links and sysctls must be reconciled because the gateway, the pools, virtual IPs outside them, the scope
-    /// of published ports, the tunnel keys or IPv6 support changed.
+    /// Whether links and sysctls must be reconciled because the gateway, the pools, virtual IPs outside them, the tunnel keys
+    /// or IPv6 support changed.
     pub links: bool,
     /// Routes to add or replace.
     pub routes_set: BTreeMap<Ipv4Net, IpAddr>,
@@ -124,7 +124,7 @@ pub fn diff(old: &Plan, new: &Plan) -> Change {
         .iter()
         .filter(|(subnet, via)| old.routes.get(*subnet) != Some(*via));
     let removed_routes = old.routes.keys().filter(|subnet| !new.routes.contains_key(*subnet));
-    let links = (old.gateway, old.loopback_ports) != (new.gateway, new.loopback_ports)
+    let links = old.gateway != new.gateway
         || (&old.replica_pools, &old.service_pools) != (&new.replica_pools, &new.service_pools)
         || old.vip_ranges != new.vip_ranges
         || (old.encryption, old.key_epoch, &old.keys) != (new.encryption, new.key_epoch, &new.keys)

@@ -40,6 +40,8 @@ const DNS_QUERIES_PER_SECOND: u32 = 5_000;
 const DNS_QUERY_BURST: u32 = 1_000;
 /// UDP idle timeout in seconds (six hours). A finished flow occupies about 300 bytes for that long.
 const UDP_IDLE: u32 = 21_600;
+/// The timeouts that a UDP flow to a replica can have, ascending: of a short exchange, of a stream without this table, and with it.
+pub const UDP_TIMEOUTS_S: [u32; 3] = [30, 120, UDP_IDLE];
 
 /// Name of the set of replicas that have UDP flows. Elements last as long as the conntrack entries can.
 pub const UDP_ENDPOINTS_SET: &str = "udp_endpoints";

@@ -23,7 +23,7 @@ use crate::ipv6::of_ipv6;
 use crate::network::{all_members, members};
 use crate::policy::{PEER_SET, POLICY_CHAIN};
 use crate::ruleset::{Difference, differing};
-use crate::{Key, LocalReplica, NodeNetwork, Plan, Ruleset, Zone};
+use crate::{DemandPlan, Key, LocalReplica, NodeNetwork, Plan, Ruleset, Zone, demand};
 
 /// Above this many changed services, a full replan is no more expensive.
 const SERVICES_MAX: usize = 32;
@@ -59,6 +59,9 @@ impl NodeNetwork {
             let part = |network: &Self| network.part(&replicas, services.iter().copied()).plan();
             apply_diff(&mut plan, part(before), part(self))?;
             (plan.replicas, plan.replicas_ipv6) = self.addresses();
+        }
+        if let Some(network) = &mut plan.demand.network {
+            *network = Arc::new(self.clone());
         }
         Some(plan)
     }
@@ -263,7 +266,7 @@ fn update_peer_sets(plan: &mut Plan, old: &FrontendAssignment, new: &FrontendAss
     Some(())
 }
 
-/// Returns the services whose endpoints changed. Returns `None` if there are too many, or a service was added, removed
+/// Returns the services whose endpoints changed, or that fell asleep or woke up. Returns `None` if there are too many, or a service was added, removed
 /// or otherwise changed.
 fn updated_services<'a>(
     old: &'a OrdMap<ServiceId, Arc<FrontendAssignment>>,
@@ -281,6 +284,7 @@ fn updated_services<'a>(
             endpoints: new.endpoints.clone(),
             members: new.members.clone(),
             hosts: new.hosts.clone(),
+            demand: new.demand.clone(),
             ..FrontendAssignment::clone(old)
         };
         // A host-mode port belongs to whichever service has a local replica.
@@ -293,7 +297,8 @@ fn updated_services<'a>(
             .iter()
             .chain(&new.endpoints)
             .any(|endpoint| endpoint.is_external());
-        (is_for_all && !retains && !has_external && expected == **new).then_some((old, new))
+        let is_equal = expected == **new && demand::needs_same_chains(old, new);
+        (is_for_all && !retains && !has_external && is_equal).then_some((old, new))
     });
     let updated_services: Vec<ServiceUpdate<'_>> = differing.collect::<Option<_>>()?;
     (updated_services.len() <= SERVICES_MAX).then_some(updated_services)
@@ -314,6 +319,10 @@ fn apply_diff(plan: &mut Plan, old: Plan, new: Plan) -> Option<()> {
         address_ref_counts: AddressRefCounts::default(),
         replicas: BTreeMap::new(),
         replicas_ipv6: BTreeSet::new(),
+        demand: DemandPlan {
+            network: None,
+            ..part.demand
+        },
         ..part
     };
     (rest(old) == rest(new)).then_some(())
@@ -463,6 +472,7 @@ mod tests {
             node_access: Default::default(),
             one_off_of: None,
             floating: None,
+            demand: None,
             hosts: Vec::new(),
         }
     }
@@ -486,6 +496,7 @@ mod tests {
             volume_moves: Vec::new(),
             recovery: None,
             unverified_volumes: Vec::new(),
+            sleeping_volumes: Default::default(),
             images_to_prepare: Vec::new(),
             internal: Default::default(),
         });

@@ -5,7 +5,8 @@
 //! (`ingress`), each against the networks of its local replica. The destination node then checks the
 //! [policies](crate::policy) of its replica (`policed`). Packets of accepted connections pass.
 //!
-//! Replicas on the same networks share their chains, so one more of them adds only elements, without running `nft`.
+//! Replicas on the same networks share their chains, so one more of them adds only elements. The datapath encodes the usual rules
+//! of these chains itself; with any other kind of rule, the first replica waits for a run of `nft`.
 //!
 //! The source node rejects, so that the client fails fast. The destination node drops, because an unknown source may be
 //! a replica that it is about to learn of, and the client will retransmit.
@@ -33,7 +34,7 @@ use crate::table::{
 use crate::{Key, NodeNetwork, SetKind, gateways, namespaces, probes};
 
 /// The start of the names of the chains that check the connections of local replicas.
-pub(crate) const ISOLATION_CHAIN: &str = "isolate_";
+pub const ISOLATION_CHAIN: &str = "isolate_";
 
 /// Maps 0.0.0.0 to the drop chain while the table is active. This is a verdict map because its elements disappear as
 /// soon as the table is deleted, whereas a set keeps its elements until it is freed.

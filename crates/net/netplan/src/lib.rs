@@ -16,6 +16,7 @@ mod addresses;
 mod anchor;
 mod balance;
 mod builds;
+mod demand;
 mod diff;
 pub mod floating;
 mod flows;
@@ -46,14 +47,20 @@ mod zone;
 pub use anchor::AnchorRules;
 pub use balance::{LbAlgorithm, LbChain, LbEntry, LbTable, MatchKey, Target};
 pub use builds::{BUILD_TABLE, render_build_rules};
+pub use demand::{
+    ARRIVALS_SET, Attempt, ClientKind, DemandPlan, HELD_LABEL, LocalClients, METER_TIMEOUT_S, QUEUED_LABEL, as_ipv4,
+};
 pub use diff::{Change, Transaction, diff};
-pub use flows::{TCP_ENDPOINT_TIMEOUT_S, TCP_ENDPOINTS_SET, UDP_ENDPOINTS_SET, flows_marker, render_flows};
+pub use flows::{
+    TCP_ENDPOINT_TIMEOUT_S, TCP_ENDPOINTS_SET, UDP_ENDPOINTS_SET, UDP_TIMEOUTS_S, flows_marker, render_flows,
+};
 pub use host::{HAS_SOCKET, Host, HostListener};
 pub use ipv6::{ipv6_equivalent, mapped_ipv6, mapped_ipv6_net, unmapped_ipv4};
+pub use isolation::ISOLATION_CHAIN;
 pub use key::Key;
 pub use mtu::MtuSearch;
-pub use network::{LocalDomain, LocalReplica, NodeNetwork, Peer, dns_servers};
-pub use plan::{Gateway, Plan};
+pub use network::{Gateway, LocalDomain, LocalReplica, NodeNetwork, Peer, dns_servers};
+pub use plan::Plan;
 pub use probes::ProbeAddresses;
 pub use render::{render_allow_lists, render_commands, render_ipv6, render_known_clients, render_nft};
 pub use ruleset::{Chain, Command, Rule, Ruleset, Set, SetKind};

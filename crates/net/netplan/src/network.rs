@@ -112,6 +112,15 @@ impl Peer {
     }
 }
 
+/// The gateway of the local replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Gateway {
+    /// The gateway address.
+    pub address: Ipv4Addr,
+    /// The subnet of the local replicas.
+    pub subnet: Ipv4Net,
+}
+
 /// A local replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalReplica {

@@ -15,7 +15,7 @@ use crate::host::INGRESS_PORTS;
 use crate::policy::PeerSets;
 use crate::rules::Rules;
 use crate::table::Family;
-use crate::{HostListener, Key, NodeNetwork, Ruleset, SetKind, Warning, Zone};
+use crate::{DemandPlan, Gateway, HostListener, Key, NodeNetwork, Ruleset, SetKind, Warning, Zone};
 
 /// The desired state of a node's network.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,21 +56,14 @@ pub struct Plan {
     pub loopback_ports: bool,
     /// Listeners of host programs that keep their published port.
     pub host_listeners: BTreeSet<HostListener>,
+    /// The frontends that hold or count connections.
+    pub demand: DemandPlan,
     /// Requested configuration that cannot be applied.
     pub warnings: Vec<Warning>,
     /// Address reference counts for incremental planning.
     pub(crate) address_ref_counts: AddressRefCounts,
     /// The peers of the policies in `ruleset` and in `ruleset_ipv6`, also for incremental planning.
     pub(crate) policy_peers: Arc<[PeerSets; 2]>,
-}
-
-/// The gateway of the local replicas.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Gateway {
-    /// The gateway address.
-    pub address: Ipv4Addr,
-    /// The subnet of the local replicas.
-    pub subnet: Ipv4Net,
 }
 
 impl NodeNetwork {
@@ -80,8 +73,8 @@ impl NodeNetwork {
         let (routes, mut warnings) = self.routes();
         let rules = Rules::build(self, Family::Ipv4);
         let rules_ipv6 = self.with_ipv6().map(|part| Rules::build(&part, Family::Ipv6));
-        let (ruleset_ipv6, peers_ipv6) = rules_ipv6
-            .map(|rules| (rules.ruleset, rules.policy_peers))
+        let (ruleset_ipv6, peers_ipv6, entrances_ipv6) = rules_ipv6
+            .map(|rules| (rules.ruleset, rules.policy_peers, rules.entrances))
             .unwrap_or_default();
         let (replicas, replicas_ipv6) = self.addresses();
         warnings.extend(rules.warnings);
@@ -112,6 +105,7 @@ impl NodeNetwork {
             zone: Zone::build(self),
             loopback_ports: rules.loopback_ports,
             host_listeners: self.host.listeners.clone(),
+            demand: DemandPlan::new(self, [rules.entrances, entrances_ipv6]),
             warnings,
             address_ref_counts: AddressRefCounts::of(self.services.values()),
             policy_peers: Arc::new([rules.policy_peers, peers_ipv6]),

@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 use crate::addresses::SUBNETS;
 use crate::policy::PEER_SET;
 use crate::table::{INGRESS_NODES, MEMBERS_SET, NODES};
-use crate::{Command, Key, LbAlgorithm, LbChain, Plan, Rule, Ruleset, SetKind, ipv6, link_local};
+use crate::{Command, Key, LbAlgorithm, LbChain, METER_TIMEOUT_S, Plan, Rule, Ruleset, SetKind, ipv6, link_local};
 
 /// Renders the whole table, replacing any existing table of that name.
 #[must_use]
@@ -62,6 +62,10 @@ fn render(text: &mut String, command: &Command, table: &str) {
         Command::AddSet(name, SetKind::Clients { timeout_s }) => writeln!(
             text,
             "add set ip {table} {name} {{ type ipv4_addr; flags dynamic,timeout; timeout {timeout_s}s; }}"
+        ),
+        Command::AddSet(name, SetKind::Meters(keys)) => writeln!(
+            text,
+            "add set ip {table} {name} {{ type {keys}; flags dynamic,timeout; timeout {METER_TIMEOUT_S}s; }}"
         ),
         Command::AddSet(name, SetKind::Verdicts(keys)) => {
             writeln!(text, "add map ip {table} {name} {{ type {keys} : verdict; }}")

@@ -3,7 +3,7 @@
 //! `pre_nat` and `out_nat` jump to `services`, which translates a new connection to a ready replica by its virtual IP
 //! or published port ([`LbTable`](crate::LbTable)). A packet that is still addressed to a virtual IP afterwards has
 //! no ready replica and is rejected in `forward` or `out`. A published port without a ready replica is rejected in
-//! `in`.
+//! `in`. Those of a sleeping service wait instead (`demand`).
 //!
 //! **Invariant:** no rule depends on a service's endpoints, so moving its traffic changes only a few map elements. Only session
 //! affinity has rules for each endpoint (`traffic.rs`).
@@ -23,6 +23,7 @@ use gantry_model::spec::{PortMapping, PortMode, PortSpec, Protocol};
 use imbl::OrdMap;
 
 use crate::addresses::{any_of, published, unmarked};
+use crate::demand::{self, COUNT_CHAIN, Entrance, Entrances, HELD_LABEL, UNQUEUED_CHAIN};
 use crate::gateways::{self, FLOATING, GATEWAY_PORTS};
 use crate::host::{self, HAS_SOCKET};
 use crate::isolation::{self, BASE_SETS};
@@ -62,6 +63,7 @@ pub(crate) struct Rules {
     pub(crate) fixed: BTreeSet<Ipv4Addr>,
     pub(crate) floating: Vec<Arc<FloatingAddress>>,
     pub(crate) policy_peers: PeerSets,
+    pub(crate) entrances: Entrances,
     family: Family,
     node: NodeId,
     vip_ranges: Vec<Ipv4Net>,
@@ -86,6 +88,7 @@ impl Rules {
             fixed: BTreeSet::new(),
             floating: Vec::new(),
             policy_peers: PeerSets::new(),
+            entrances: Entrances::new(),
             family,
             node: network.node,
             vip_ranges: network.vip_ranges(),
@@ -99,6 +102,7 @@ impl Rules {
         }
         rules.policy_peers = isolation::isolate(network, &mut rules, family);
         link_local::add(network, &mut rules);
+        demand::add_chains(network, &mut rules);
         network.host.add_sets(&mut rules, family);
         if family == Family::Ipv4 {
             rules.add_static_containers(network);
@@ -111,6 +115,7 @@ impl Rules {
         for service in all.filter(|service| !service.traffic.has_other_proxy) {
             let service = &*gateways::localized(network, service);
             rules.add_virtual_addresses(service);
+            rules.add_virtual_entrances(service);
             rules.add_external_addresses(service);
             for endpoint in service.endpoints.iter().filter(|endpoint| endpoint.is_external()) {
                 rules.add_element(EXTERNAL, Key::Address(endpoint.address), None);
@@ -208,6 +213,50 @@ impl Rules {
                     self.add_mapping(service, vip, mapping, &targets);
                 }
             }
+        }
+    }
+
+    /// Makes the virtual IPs of a frontend that can sleep hold connections while it does.
+    fn add_virtual_entrances(&mut self, service: &FrontendAssignment) {
+        if !demand::may_hold(service) {
+            return;
+        }
+        let entrance = |target_port| Entrance {
+            frontend: service.id,
+            target_port,
+            is_published: false,
+        };
+        for (_, attached) in &service.networks {
+            if service.vip_ports.is_empty() {
+                for key in self.virtual_addresses(attached) {
+                    self.add_entrance(service, key, entrance(None));
+                }
+            } else if let Some(vip) = attached.vip {
+                for mapping in &service.vip_ports {
+                    let key = Key::AddressPort(vip.into(), mapping.protocol, mapping.port);
+                    self.add_entrance(service, key, entrance(Some(mapping.target)));
+                }
+            }
+        }
+    }
+
+    /// Records a destination of a frontend that can sleep, and diverts it while the frontend holds connections. Its load-balancer entry,
+    /// if any, must have been added.
+    fn add_entrance(&mut self, service: &FrontendAssignment, key: Key, entrance: Entrance) {
+        let Some(match_key) = MatchKey::of(key).filter(|_| demand::may_hold(service)) else {
+            return;
+        };
+        self.entrances.insert(key, entrance);
+        if !demand::holds(service) {
+            return;
+        }
+        let own_chain = Some(entrance.chain().to_string());
+        match self.ruleset.lb_table.get(key).map(|entry| LbEntry::clone(entry)) {
+            Some(entry) => self
+                .ruleset
+                .lb_table
+                .insert(key, Arc::new(LbEntry { own_chain, ..entry })),
+            None => self.add_element(match_key.map(), key, own_chain),
         }
     }
 
@@ -319,8 +368,14 @@ impl Rules {
             self.loopback_ports = true;
         }
         self.loopback_ports |= matches!(key, Key::AddressPort(address, ..) if address.is_loopback());
+        let entrance = Entrance {
+            frontend: service.id,
+            target_port: Some(port.target),
+            is_published: true,
+        };
         if to.is_empty() {
             self.add_element(closed, key, None);
+            self.add_entrance(service, key, entrance);
             return;
         }
         let sticky = service.balance.sticky;
@@ -337,6 +392,7 @@ impl Rules {
         let allowed_clients = is_restricted.then_some(policy.allowed_clients.as_slice());
         entry.own_chain = traffic::add_chain(self, service, key, &entry, allowed_clients);
         self.ruleset.lb_table.insert(key, Arc::new(entry));
+        self.add_entrance(service, key, entrance);
     }
 
     /// Narrows the targets to this node or its zone, if the service prefers that and such targets exist.
@@ -480,6 +536,7 @@ fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chai
     let lookup = |by: MatchKey| format!("{} vmap @{}", by.expression(), by.map());
     let published = published(network);
     let unmarked = unmarked(network);
+    let drop_unqueued = format!("ct label {HELD_LABEL} jump {UNQUEUED_CHAIN}");
     let mut chains = BTreeMap::from([
         chain(
             "pre_nat",
@@ -527,6 +584,7 @@ fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chai
             "post_nat",
             Some("type nat hook postrouting priority 100"),
             &[
+                format!("jump {COUNT_CHAIN}"),
                 // A port published on 127.0.0.1: the replica could not reply to that address.
                 format!("ip saddr 127.0.0.0/8 ip daddr {inside} masquerade"),
                 // Hairpin: a replica that connects to itself would otherwise see its own address and reply directly.
@@ -575,6 +633,7 @@ fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chai
             "in",
             Some("type filter hook input priority -10"),
             &[
+                drop_unqueued.clone(),
                 format!("ct state new iifname \"gv*\" {SET_CHECKED}"),
                 format!("ct state new iifname \"gv*\" jump {FROM_ISOLATED}"),
                 format!("ip saddr @{CONFINED} goto confine"),
@@ -601,6 +660,7 @@ fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chai
             "forward",
             Some("type filter hook forward priority -10"),
             &[
+                drop_unqueued.clone(),
                 format!("ip daddr {vips} goto refuse"),
                 format!("ip daddr @{FIXED} goto refuse"),
                 text("ct state established,related accept"),
@@ -625,6 +685,7 @@ fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chai
             "out",
             Some("type filter hook output priority -10"),
             &[
+                drop_unqueued.clone(),
                 format!("ip daddr {vips} goto refuse"),
                 format!("ip daddr @{FIXED} goto refuse"),
                 format!("ct state new ip daddr @{FLOATING} goto refuse"),

@@ -47,6 +47,8 @@ pub enum SetKind {
         /// How long an address stays after its last packet.
         timeout_s: u64,
     },
+    /// A set of keys of this nft type that packets add, each with a counter or a rate limit.
+    Meters(&'static str),
     /// A map from keys of this nft type to verdicts.
     Verdicts(&'static str),
     /// A map of load-balancer targets.

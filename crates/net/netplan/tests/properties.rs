@@ -42,6 +42,7 @@ fn node() -> Assignment {
         volume_moves: Vec::new(),
         recovery: None,
         unverified_volumes: Vec::new(),
+        sleeping_volumes: Default::default(),
         images_to_prepare: Vec::new(),
         internal: Default::default(),
     })
@@ -174,6 +175,7 @@ prop_compose! {
             },
             one_off_of: None,
             floating: None,
+            demand: None,
             hosts: Vec::new(),
         }
     }

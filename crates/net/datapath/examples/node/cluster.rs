@@ -79,6 +79,7 @@ pub fn service(number: u32, endpoints: u32, has_grown: bool) -> FrontendAssignme
         node_access: Default::default(),
         one_off_of: None,
         floating: None,
+        demand: None,
         hosts: Vec::new(),
     }
 }
@@ -105,6 +106,7 @@ pub fn node((services, endpoints): (u32, u32)) -> NodeNetwork {
         volume_moves: Vec::new(),
         recovery: None,
         unverified_volumes: Vec::new(),
+        sleeping_volumes: Default::default(),
         images_to_prepare: Vec::new(),
         internal: Default::default(),
     });

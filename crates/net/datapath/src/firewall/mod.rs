@@ -22,6 +22,7 @@ mod tests;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use gantry_model::Encryption;
@@ -29,7 +30,7 @@ use gantry_model::cluster_network::API_ADDRESS;
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::Protocol;
 use gantry_model::system_ports::WIREGUARD_PORTS;
-use gantry_netplan::{Plan, VXLAN_PORT, mapped_ipv6_net};
+use gantry_netplan::{Attempt, Plan, VXLAN_PORT, mapped_ipv6_net};
 use ipnet::IpNet;
 
 use crate::NetworkError;
@@ -48,6 +49,31 @@ pub(crate) struct Firewall {
     last: ArcSwap<FirewallReport>,
     /// The ports for which denies that cannot be applied are reported.
     published_ports: ArcSwap<BTreeSet<(Protocol, u16)>>,
+    denies: PublishedDenies,
+}
+
+/// The tables of the host firewall as they applied to published ports at the last check.
+#[derive(Clone, Default)]
+pub(crate) struct PublishedDenies(Arc<ArcSwap<Vec<Table>>>);
+
+impl PublishedDenies {
+    /// Returns whether the copied denies would block a connection once it is translated.
+    pub(crate) fn blocks(&self, attempt: &Attempt) -> bool {
+        let packet = Packet {
+            path: PacketPath::Published,
+            source: attempt.source.ip(),
+            destination: attempt.destination.ip(),
+            port: Some((attempt.protocol, attempt.destination.port())),
+            input_link: attempt.link.map(|link| link.to_string()),
+            output_link: None,
+        };
+        let denies = |table: &Table| {
+            let mut chains = table.base_chains(Hook::Input);
+            table.has_family(rule::Family::of(packet.source))
+                && chains.any(|(base, _)| table.denial(base, &packet).is_some())
+        };
+        self.0.load().iter().any(denies)
+    }
 }
 
 /// The traffic that the firewall must allow.
@@ -128,7 +154,13 @@ impl Firewall {
             name: name.to_string(),
             last: ArcSwap::default(),
             published_ports: ArcSwap::default(),
+            denies: PublishedDenies::default(),
         }
+    }
+
+    /// Returns the denies for published ports, which each check updates.
+    pub(crate) fn denies(&self) -> PublishedDenies {
+        self.denies.clone()
     }
 
     /// Sets the published ports for the next check. They change no rule, so a deployment does not wait for one.
@@ -157,6 +189,8 @@ impl Firewall {
     async fn update(&self, requirements: &Requirements, report: &mut FirewallReport) -> Result<bool, NetworkError> {
         let tables = read_tables(&self.name).await?;
         let managed = ManagedPorts::of(&tables);
+        let published = tables.iter().map(|table| table.for_published_ports(&managed));
+        self.denies.0.store(Arc::new(published.collect()));
         // The denies come first, so that no packet is accepted without them.
         match self.ensure_mirror(&tables, &managed, requirements).await {
             Err(NetworkError::Rules { message, .. }) => report.blocking_rules.push(format!(

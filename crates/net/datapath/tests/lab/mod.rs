@@ -391,6 +391,7 @@ impl Node {
             volume_moves: Vec::new(),
             recovery: None,
             unverified_volumes: Vec::new(),
+            sleeping_volumes: Default::default(),
             images_to_prepare: Vec::new(),
             internal: Default::default(),
         };

@@ -8,6 +8,7 @@ mod cluster;
 mod lab;
 
 mod datapath;
+mod demand;
 mod faults;
 mod firewall;
 mod flows;
@@ -21,5 +22,6 @@ mod probes;
 mod rules;
 mod scale;
 mod settling;
+mod spare_namespaces;
 mod traffic;
 mod tunnels;

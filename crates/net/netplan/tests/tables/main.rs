@@ -1,5 +1,6 @@
 //! Example-based tests of the rules, names and warnings that services produce.
 
+mod demand;
 mod dns;
 mod pods;
 
@@ -44,6 +45,7 @@ fn network() -> NodeNetwork {
         volume_moves: Vec::new(),
         recovery: None,
         unverified_volumes: Vec::new(),
+        sleeping_volumes: Default::default(),
         images_to_prepare: Vec::new(),
         internal: Default::default(),
     })
@@ -92,6 +94,7 @@ fn service(id: u64, namespace: &str, text: &str, networks: &[&str]) -> FrontendA
         node_access: Default::default(),
         one_off_of: None,
         floating: None,
+        demand: None,
         hosts: Vec::new(),
     }
 }

@@ -5,7 +5,10 @@
 //! service's replica count changes.
 //!
 //! **Invariant:** the resulting ruleset equals what `nft` would produce from the same commands.
-//! Out of scope: rules in nft syntax, sets, and changes to many elements, which `nft` handles.
+//! Out of scope: maps, sets of anything but IPv4 addresses, changes to many elements, and the rules in nft syntax that [`isolation`] does
+//! not know. `nft` handles those.
+
+mod isolation;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,7 +16,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use gantry_model::spec::Protocol;
-use gantry_netplan::{Command, Key, LbAlgorithm, LbChain, MatchKey, Rule, Target, Transaction, ipv6_equivalent};
+use gantry_netplan::{
+    Command, ISOLATION_CHAIN, Key, LbAlgorithm, LbChain, MatchKey, Rule, SetKind, Target, Transaction, ipv6_equivalent,
+};
 use rtnetlink::sys::Socket;
 
 use crate::netfilter::Netfilter;
@@ -23,24 +28,26 @@ use crate::{NetworkError, netlink};
 const BYTES_MAX: usize = 60_000;
 
 // linux/netlink.h
-const REQUEST: u16 = 1;
-const ACKNOWLEDGE: u16 = 4;
-const CREATE: u16 = 0x400;
-const APPEND: u16 = 0x800;
+pub(crate) const REQUEST: u16 = 1;
+pub(crate) const ACKNOWLEDGE: u16 = 4;
+pub(crate) const CREATE: u16 = 0x400;
+pub(crate) const APPEND: u16 = 0x800;
 const NESTED: u16 = 1 << 15;
 /// Offset of the flags in a message header.
 const FLAGS_OFFSET: usize = 6;
 
 // linux/netfilter/nfnetlink.h and nf_tables.h. Attribute numbers start at 1 for each object type.
-const BATCH_BEGIN: u16 = 16;
-const BATCH_END: u16 = 17;
-const SUBSYSTEM: u16 = 10;
-const CHAIN_NEW: u16 = SUBSYSTEM << 8 | 3;
+pub(crate) const BATCH_BEGIN: u16 = 16;
+pub(crate) const BATCH_END: u16 = 17;
+pub(crate) const SUBSYSTEM: u16 = 10;
+pub(crate) const CHAIN_NEW: u16 = SUBSYSTEM << 8 | 3;
 const CHAIN_DELETE: u16 = SUBSYSTEM << 8 | 5;
-const RULE_NEW: u16 = SUBSYSTEM << 8 | 6;
+pub(crate) const RULE_NEW: u16 = SUBSYSTEM << 8 | 6;
 const RULE_DELETE: u16 = SUBSYSTEM << 8 | 8;
+const SET_NEW: u16 = SUBSYSTEM << 8 | 9;
+const SET_DELETE: u16 = SUBSYSTEM << 8 | 11;
 const ELEMENT_NEW: u16 = SUBSYSTEM << 8 | 12;
-const ELEMENT_GET: u16 = SUBSYSTEM << 8 | 13;
+pub(crate) const ELEMENT_GET: u16 = SUBSYSTEM << 8 | 13;
 const ELEMENT_DELETE: u16 = SUBSYSTEM << 8 | 14;
 const META_LINK: u32 = 6;
 const META_PROTOCOL: u32 = 16;
@@ -53,6 +60,8 @@ const GOTO: i32 = -4;
 const FIRST_REGISTER: u32 = 8;
 /// Length of an interface name, in registers.
 const LINK_LENGTH: u32 = 4;
+/// The number by which `nft` recognizes `ipv4_addr` (`TYPE_IPADDR` in its datatype.h).
+const IPV4_ADDRESS_TYPE: u32 = 7;
 
 /// The kernel's number for a table family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,10 +72,10 @@ enum Family {
 
 /// A sequence of encoded netlink attributes.
 #[derive(Debug, Default)]
-struct Attributes(Vec<u8>);
+pub(crate) struct Attributes(Vec<u8>);
 
 impl Attributes {
-    fn bytes(mut self, kind: u16, value: &[u8]) -> Self {
+    pub(crate) fn bytes(mut self, kind: u16, value: &[u8]) -> Self {
         // A longer attribute exceeds `BYTES_MAX`, so its transaction is never sent.
         let length = u16::try_from(value.len() + 4).unwrap_or(u16::MAX);
         self.0.extend_from_slice(&length.to_ne_bytes());
@@ -76,15 +85,15 @@ impl Attributes {
         self
     }
 
-    fn number(self, kind: u16, value: u32) -> Self {
+    pub(crate) fn number(self, kind: u16, value: u32) -> Self {
         self.bytes(kind, &value.to_be_bytes())
     }
 
-    fn text(self, kind: u16, text: &str) -> Self {
+    pub(crate) fn text(self, kind: u16, text: &str) -> Self {
         self.bytes(kind, &[text.as_bytes(), &[0]].concat())
     }
 
-    fn nest(self, kind: u16, inner: &Self) -> Self {
+    pub(crate) fn nest(self, kind: u16, inner: &Self) -> Self {
         self.bytes(kind | NESTED, &inner.0)
     }
 
@@ -97,8 +106,17 @@ impl Attributes {
         self.nest(kind, &items.fold(Self::default(), |list, item| list.item(&item)))
     }
 
-    fn expression(self, name: &str, data: &Self) -> Self {
+    pub(crate) fn expression(self, name: &str, data: &Self) -> Self {
         self.item(&Self::default().text(1, name).nest(2, data))
+    }
+
+    /// Encodes a netfilter message with these attributes.
+    pub(crate) fn message(&self, kind: u16, flags: u16, (family, resource): (u8, u16)) -> Vec<u8> {
+        netlink::encode(
+            kind,
+            flags,
+            &[&[family, 0][..], &resource.to_be_bytes(), &self.0].concat(),
+        )
     }
 
     /// Loads part of a header into a register.
@@ -218,6 +236,9 @@ impl Batch<'_> {
                 for rule in rules {
                     match rule {
                         Rule::LoadBalance(spread) => self.lb_rules(name, *spread),
+                        Rule::Text(text) if self.family == Family::Ipv4 && name.starts_with(ISOLATION_CHAIN) => {
+                            self.rule(name, &isolation::encode(text)?);
+                        }
                         Rule::Text(_) => return None,
                     }
                 }
@@ -244,9 +265,13 @@ impl Batch<'_> {
                 let attributes = table.text(2, by.targets()).list(3, elements);
                 self.message(ELEMENT_DELETE, 0, &attributes);
             }
-            Command::AddChain(_, Some(_)) | Command::AddSet(..) | Command::DeleteSet(_) => {
-                return None;
+            Command::AddSet(name, SetKind::Keys("ipv4_addr")) if self.family == Family::Ipv4 => {
+                let set = table.text(2, name).number(4, IPV4_ADDRESS_TYPE).number(5, 4);
+                // The kernel requires an ID, although the other messages refer to the set by its name.
+                self.message(SET_NEW, CREATE, &set.number(10, 1).bytes(13, &big_endian_keys()));
             }
+            Command::DeleteSet(name) => self.message(SET_DELETE, 0, &table.text(2, name)),
+            Command::AddChain(_, Some(_)) | Command::AddSet(..) => return None,
         }
         (self.bytes.len() <= BYTES_MAX).then_some(())
     }
@@ -310,10 +335,13 @@ impl Batch<'_> {
             if !match_key.keeps_port() {
                 nat = nat.number(5, FIRST_REGISTER + address);
             }
-            let expressions = bucket.expression("lookup", &lookup).expression("nat", &nat);
-            let rule = Attributes::default().text(1, self.table).text(2, chain);
-            self.message(RULE_NEW, CREATE | APPEND, &rule.nest(4, &expressions));
+            self.rule(chain, &bucket.expression("lookup", &lookup).expression("nat", &nat));
         }
+    }
+
+    fn rule(&mut self, chain: &str, expressions: &Attributes) {
+        let rule = Attributes::default().text(1, self.table).text(2, chain);
+        self.message(RULE_NEW, CREATE | APPEND, &rule.nest(4, expressions));
     }
 
     /// Returns the address length in registers.
@@ -379,17 +407,16 @@ impl Batch<'_> {
     }
 
     fn message(&mut self, kind: u16, flags: u16, attributes: &Attributes) {
-        self.append((kind, REQUEST | flags), (self.family as u8, 0), &attributes.0);
+        self.append((kind, REQUEST | flags), (self.family as u8, 0), attributes);
     }
 
     fn boundary(&mut self, kind: u16) {
-        self.append((kind, REQUEST), (0, SUBSYSTEM), &[]);
+        self.append((kind, REQUEST), (0, SUBSYSTEM), &Attributes::default());
     }
 
-    fn append(&mut self, (kind, flags): (u16, u16), (family, resource): (u8, u16), body: &[u8]) {
+    fn append(&mut self, (kind, flags): (u16, u16), header: (u8, u16), attributes: &Attributes) {
         self.last = self.bytes.len();
-        let message = [&[family, 0][..], &resource.to_be_bytes(), body].concat();
-        self.bytes.extend(netlink::encode(kind, flags, &message));
+        self.bytes.extend(attributes.message(kind, flags, header));
     }
 
     /// Requests an acknowledgement for the last message.
@@ -398,6 +425,11 @@ impl Batch<'_> {
         self.bytes[self.last + FLAGS_OFFSET] |= low;
         self.bytes[self.last + FLAGS_OFFSET + 1] |= high;
     }
+}
+
+/// Returns the user data in which `nft` records that the keys of a set are in network byte order: a type, a length and a value.
+fn big_endian_keys() -> Vec<u8> {
+    [&[0, 4][..], &2_u32.to_ne_bytes()].concat()
 }
 
 /// Returns the IP protocol number.
@@ -424,7 +456,7 @@ mod tests {
         };
         let rules = |rule| of(Command::AddRules("c".to_string(), vec![rule]));
         assert!(encode(&rules(Rule::LoadBalance(spread)), "t").is_some());
-        assert_eq!(encode(&rules(Rule::Text("accept".to_string())), "t"), None);
+        assert_eq!(encode(&rules(Rule::Text("return".to_string())), "t"), None);
         let keys = |count: u32| (0..count).map(|host| Key::Address(Ipv4Addr::from(host))).collect();
         let elements = |count| of(Command::DeleteElements("s".to_string(), keys(count)));
         assert!(encode(&elements(1_000), "t").is_some());

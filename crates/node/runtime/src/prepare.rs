@@ -23,7 +23,8 @@ use gantry_shim::{EXIT_FILE, STATE_FILE};
 use gantry_sys::mount::attribute::{NO_DEV, READ_ONLY};
 use serde::{Deserialize, Serialize};
 
-use crate::handle::{CONTAINER_FILE, ContainerRecord, SHIMS, current_boot, has_live_shim};
+use crate::handle::{CONTAINER_FILE, ContainerRecord, current_boot, has_live_shim};
+use crate::oom_cause::{self, SHIMS};
 use crate::{LaunchError, LaunchInput, devices, mounts, namespaces, paths, process, sysctl, termination};
 
 /// Bundle file with the main process's plan.
@@ -288,7 +289,7 @@ fn create_root(input: &LaunchInput<'_>, namespaces: &NamespacesPlan) -> Result<R
     } else {
         input.layers.clone()
     };
-    write_container_record(input, [0, 0])?;
+    write_container_record(input)?;
     Ok(RootPlan {
         source: RootSource::Layers {
             lower,
@@ -302,12 +303,11 @@ fn create_root(input: &LaunchInput<'_>, namespaces: &NamespacesPlan) -> Result<R
     })
 }
 
-fn write_container_record(input: &LaunchInput<'_>, limit_marks: [u64; 2]) -> Result<(), LaunchError> {
+fn write_container_record(input: &LaunchInput<'_>) -> Result<(), LaunchError> {
     let record = ContainerRecord {
         id: input.id.clone(),
         cgroup_parent: input.enclosing_cgroup(),
         boot: current_boot().to_string(),
-        limit_marks,
     };
     write_record(&input.bundle, CONTAINER_FILE, &record)
 }
@@ -354,13 +354,7 @@ fn create_cgroup(input: &LaunchInput<'_>, layout: &Layout, devices: DevicePolicy
         // before it could report anything.
         group.thaw()?;
     }
-    // The marks only refine a report, so a container starts without them.
-    let shared = group.parent_without(SHIMS);
-    let marks =
-        [Some(&group), shared.as_ref()].map(|each| each.and_then(|each| each.mark_memory_limit().ok()).unwrap_or(0));
-    if marks != [0, 0] {
-        write_container_record(input, marks)?;
-    }
+    oom_cause::begin_run(&input.bundle, &group);
     let oom = group.oom_source()?;
     Ok(CgroupPlan {
         procs: group.join_files(),

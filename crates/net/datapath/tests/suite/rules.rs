@@ -1,5 +1,6 @@
 //! Tests that incremental rule updates give the same result as a full replacement. Needs root.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -89,6 +90,56 @@ fn incremental_rules_equal_a_full_apply() {
     }
 }
 
+/// A service that wakes up is usually the first on its network, and a run of `nft` would take longer than all other changes together.
+#[test]
+fn first_and_last_replica_of_a_network_need_no_nft() {
+    let mut lab = Lab::start(1);
+    let node = &mut lab.nodes[0];
+    node.network
+        .internal
+        .insert(Name::new("blog_private").expect("valid name"));
+    node.apply();
+    let program = node.machine.command("which nft");
+    let check = |node: &mut lab::Node, change: &dyn Fn(&mut lab::Node)| {
+        node.machine.command(&format!("mount --bind /bin/false {program}"));
+        change(node);
+        node.machine.command(&format!("umount {program}"));
+        let changed = node.machine.command("nft list table ip gantry");
+        let datapath = Arc::clone(&node.datapath);
+        let plan = node.plan();
+        let again = node.machine.run(move || async move { datapath.reapply(&plan).await });
+        again.expect("the plan is applied");
+        let replaced = node.machine.command("nft list table ip gantry");
+        assert_eq!(sorted_lines(&changed), sorted_lines(&replaced));
+        assert_eq!(isolation_chains(&changed), isolation_chains(&replaced));
+        isolation_chains(&changed).len()
+    };
+    let networks: [&[&str]; 3] = [&["blog_default"], &["blog_private"], &["blog_default", "blog_private"]];
+    for (id, networks) in (1..).zip(networks) {
+        let chains = check(node, &|node| drop(node.replica_on(id, "blog", networks)));
+        assert_eq!(chains as u64, 2 * id);
+    }
+    let publish_on_loopback = |node: &mut lab::Node| {
+        let mut web = service(1, "web", &[]);
+        web.ports = vec![port(8080, Protocol::Tcp, PortMode::Ingress)];
+        web.node_access.loopback_ports = [8080].into();
+        node.network.add_service(web);
+        node.apply();
+    };
+    check(node, &publish_on_loopback);
+    let remove_all = |node: &mut lab::Node| {
+        node.network.replicas.clear();
+        node.apply();
+    };
+    assert_eq!(check(node, &remove_all), 0);
+}
+
+/// Returns the chains of the replicas in a listing, each with its rules in order.
+fn isolation_chains(listing: &str) -> BTreeSet<&str> {
+    let objects = listing.split("\n\t}").map(str::trim);
+    objects.filter(|object| object.starts_with("chain isolate_")).collect()
+}
+
 /// `nft` 1.0.6 rejects rules that refer to an existing port map, which used to cause a table replacement every time.
 #[test]
 fn adding_a_service_does_not_replace_the_table() {
@@ -102,7 +153,7 @@ fn adding_a_service_does_not_replace_the_table() {
         listed.lines().next().map(str::to_string)
     };
     let before = handle(&lab);
-    // The new network requires `nft`, and no other service has this many endpoints.
+    // The network is new, and no other service has this many endpoints.
     let mut blog = service(2, "blog", &[&replicas[0], &replicas[1], &replicas[2]]);
     blog.namespace = Name::new("blog").expect("valid name");
     let network = ServiceNetwork {

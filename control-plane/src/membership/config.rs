@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::path::PathBuf;
 
+use gantry_leader::tasks::machines::Pool;
 use gantry_model::DurationMs;
 use gantry_model::object::ClusterConfig;
 use gantry_model::version::VersionRange;
@@ -41,6 +42,8 @@ pub struct ServerConfig {
     pub remote_upgrade: RemoteUpgrade,
     /// The schedule of this server's backups.
     pub backups: Option<BackupSchedule>,
+    /// The machine pools that this server scales while it leads. Their names are distinct.
+    pub machine_pools: Vec<Pool>,
     /// Log entries between two Raft snapshots, instead of the default.
     pub snapshot_entries: Option<NonZeroU64>,
     /// Make this server the only member of its cluster before it starts.

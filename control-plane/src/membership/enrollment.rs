@@ -22,6 +22,7 @@ use gantry_env::FreshIds;
 use gantry_leader::admission::resources::require_user;
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_leader::is_valid_name;
+use gantry_leader::tasks::machines::machine_of_token;
 use gantry_model::audit::{AuditOutcome, AuditRecord};
 use gantry_model::cluster_network::API_ADDRESS;
 use gantry_model::event::EventKind;
@@ -77,6 +78,16 @@ impl Join<'_> {
     ) -> Result<(), ApiError> {
         transaction.require.push(unchanged(state, Key::Token(record.id)));
         let object = format!("token {}", record.id);
+        // All tokens of a machine yield the same ID, so only the first caller may get a certificate for it.
+        if let Some(machine) = machine_of_token(state, record.id)
+            && self.earlier_identity(record).is_none()
+            && (state.identity(id).is_some() || id != machine.id.to_string())
+        {
+            return Err(ApiError::denied(
+                object,
+                format!("is only for the first join of machine {}", machine.name),
+            ));
+        }
         let Some(used_by) = &record.used_by else {
             if record.single_use {
                 let used = TokenRecord {
@@ -205,10 +216,11 @@ impl EnrollmentService {
             let reason = "expected 1 to 253 bytes without spaces or control characters";
             return Err(ApiError::invalid("name", reason).hint("choose another one with --name"));
         }
-        let earlier_id = join.earlier_identity(record).cloned();
+        let machine_id = machine_of_token(&state, record.id).map(|machine| machine.id.to_string());
+        let known_id = join.earlier_identity(record).cloned().or(machine_id);
         let subject = Subject {
             role: record.role,
-            id: earlier_id.unwrap_or_else(|| self.generate_id(record.role)),
+            id: known_id.unwrap_or_else(|| self.generate_id(record.role)),
         };
         let mut reply = self.sign(cluster, subject.clone(), &hosts, &request.csr_der)?;
         // Only a server has files to encrypt, and no other role may learn the unlock key.

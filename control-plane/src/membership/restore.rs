@@ -235,6 +235,9 @@ fn takeover(
     let tokens = state.tokens().map(|token| Op::Delete(Key::Token(token.id)));
     transaction.ops.extend(tokens);
     transaction.ops.extend(gantry_leader::suspend_volumes(state, now));
+    transaction
+        .ops
+        .extend(gantry_leader::tasks::machines::suspend(state, now));
     // Nodes may be sending on either link, so none may be rekeyed until all have acknowledged this epoch.
     cluster.tunnels.epoch = KeyEpoch {
         number: cluster.tunnels.epoch.number + EPOCH_GAP,

@@ -110,8 +110,44 @@ pub fn complete_deletion(context: &Context, state: &State, expired_for: impl Fn(
     )
 }
 
+/// Adds the end of the agent of a pool's machine to `transaction`: the removal of its node, if it has one, and its revocation.
+///
+/// # Errors
+/// Fails if that would abandon volumes.
+pub fn add_retirement(
+    context: &Context,
+    state: &State,
+    id: NodeId,
+    transaction: &mut Transaction,
+) -> Result<(), ApiError> {
+    let Some(node) = state.node(id) else {
+        identities::add_revocation(transaction, state, Role::Agent, &id.to_string());
+        return Ok(());
+    };
+    let removal = decide_removal_of(
+        context,
+        state,
+        node,
+        &RemoveNodeRequest {
+            force: true,
+            ..RemoveNodeRequest::default()
+        },
+    )?;
+    transaction.require.extend(removal.transaction.require);
+    transaction.ops.extend(removal.transaction.ops);
+    Ok(())
+}
+
 fn decide_removal(context: &Context, state: &State, request: &RemoveNodeRequest) -> Result<Decision, ApiError> {
-    let node = lookup::node(state, &request.node)?;
+    decide_removal_of(context, state, lookup::node(state, &request.node)?, request)
+}
+
+fn decide_removal_of(
+    context: &Context,
+    state: &State,
+    node: &Node,
+    request: &RemoveNodeRequest,
+) -> Result<Decision, ApiError> {
     Call::set_target(&format!("{} (agent {})", node.id, node.name));
     let object = format!("node {}", node.name);
     if node.status == NodeStatus::Ready && !request.force {

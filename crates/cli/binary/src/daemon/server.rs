@@ -8,9 +8,9 @@ use std::{fs, io};
 use clap::Args;
 use gantry_cli_library::{Outcome, address};
 use gantry_control_plane::backup::{BackupSchedule, Recipient};
-use gantry_control_plane::{JoinConfig, SERVER_PORT, ServerConfig};
+use gantry_control_plane::{JoinConfig, MachinePool, SERVER_PORT, ServerConfig};
 use gantry_env::{WriteOptions, read_checksummed, write_checksummed};
-use gantry_model::DurationMs;
+use gantry_model::{ApiError, DurationMs};
 
 use super::data_owner::become_owner;
 use super::{JoinArgs, LogArgs, RemoteUpgradeArgs};
@@ -39,6 +39,9 @@ pub struct ServerArgs {
     /// File with the cluster's unlock key, if it has one; may list several [default: wait for `gantry cluster unlock`]
     #[arg(long, value_name = "FILE")]
     unlock_key_file: Option<PathBuf>,
+    /// Pool of machines that a provider program creates and deletes: name=NAME,provider=PATH,max=COUNT,cpu=CORES,memory=BYTES[,KEY=VALUE...]
+    #[arg(long, value_name = "SETTINGS")]
+    machine_pool: Vec<MachinePool>,
     /// After the permanent loss of a majority or of log entries, make this server the only member and revoke the others; acts only once
     #[arg(long)]
     force_new_cluster: bool,
@@ -114,6 +117,7 @@ pub async fn run(args: ServerArgs) -> Outcome {
         data_dir: args.data_dir,
         listen: args.listen,
         backups: args.backups.into_schedule(),
+        machine_pools: distinct(args.machine_pool)?,
         snapshot_entries: args.snapshot_entries,
         force_new_cluster: args.force_new_cluster,
         console: gantry_console_assets::FILES,
@@ -127,6 +131,17 @@ pub async fn run(args: ServerArgs) -> Outcome {
     let shutdown = daemon::shutdown_on_signal()?;
     gantry_control_plane::run(config, shutdown.clone()).await?;
     Ok(daemon::restart_if_upgrading(&shutdown)?)
+}
+
+fn distinct(pools: Vec<MachinePool>) -> Result<Vec<MachinePool>, ApiError> {
+    for (index, pool) in pools.iter().enumerate() {
+        if pools[..index].iter().any(|other| other.name == pool.name) {
+            return Err(
+                ApiError::invalid(format!("machine pool {}", pool.name), "is defined twice").hint("rename one of them"),
+            );
+        }
+    }
+    Ok(pools)
 }
 
 /// Returns the advertised address. An address given here or to `cluster init` is saved and used until another one is

@@ -74,6 +74,7 @@ pub async fn run_with<T>(
         unlock_key_file: None,
         remote_upgrade: gantry_upgrade::RemoteUpgrade::Refused("runs inside another command"),
         backups: None,
+        machine_pools: Vec::new(),
         snapshot_entries: None,
         force_new_cluster: false,
         console: gantry_console_assets::FILES,

@@ -19,6 +19,7 @@ use super::info::{NAME_BYTES_MAX, NodeInfo, is_valid_name};
 use super::{declared, static_addresses};
 use crate::moves::adoption::compare_report;
 use crate::record_once;
+use crate::tasks::machines::pool_labels;
 use crate::writes::unchanged;
 
 /// A batch of nodes registered in one transaction.
@@ -203,7 +204,7 @@ impl<'a> Registration<'a> {
             name: node_info.name.clone(),
             address: node_info.address.clone(),
             subnet,
-            labels: Default::default(),
+            labels: pool_labels(self.state, node_info.id),
             availability: Availability::Active,
             status: NodeStatus::Ready,
             status_since: at,
@@ -215,7 +216,8 @@ impl<'a> Registration<'a> {
         if is_submitted(self.state, &node.name) {
             node.availability = Availability::Drain;
         }
-        if *self.withholds_keys.get_or_init(|| withholds_ingress_keys(self.state)) {
+        let is_undecided = !node.labels.contains_key(LABEL_INGRESS);
+        if is_undecided && *self.withholds_keys.get_or_init(|| withholds_ingress_keys(self.state)) {
             self.exclude_from_ingress(&mut node);
         }
         for warning in declared::validate(self.state, &mut node, at) {

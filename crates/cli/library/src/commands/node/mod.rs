@@ -3,6 +3,7 @@
 mod add;
 mod cloud_init;
 mod drain;
+mod machines;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
@@ -32,6 +33,8 @@ pub enum Command {
     CloudInit(cloud_init::CloudInitArgs),
     /// List nodes
     Ls,
+    /// List the machine pools and their machines
+    Machines,
     /// Display detailed information on one or more nodes
     Inspect(NodeArgs),
     /// Update the labels or availability of a node
@@ -127,6 +130,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
         Command::Add(args) => add::run(global, &client, &args).await,
         Command::CloudInit(args) => cloud_init::run(global, &client, &args).await,
         Command::Ls => list(global, &client).await,
+        Command::Machines => machines::run(global, &client).await,
         Command::Inspect(args) => inspect(global, &client, &args).await,
         Command::Update(args) => {
             let labels = [args.label_add, args.label_rm].concat();
@@ -365,7 +369,7 @@ mod tests {
         let text = table(vec![node], Timestamp(300_000)).render(false);
         let expected = "\
 ID              NAME    STATUS     AVAILABILITY   ADDRESS         CPU   MEMORY    VERSION
-0000000000007   alpha   ready 5m   drain          10.0.0.7:7601   2.5   1.5 GiB   0.1.0 (14)
+0000000000007   alpha   ready 5m   drain          10.0.0.7:7601   2.5   1.5 GiB   0.1.0 (15)
 ";
         assert_eq!(text, expected);
     }

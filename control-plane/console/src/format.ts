@@ -41,6 +41,13 @@ export function formatDuration(ms: Quantity): string {
   return seconds < 172_800 ? `${Math.floor(seconds / 3600)}h` : `${Math.floor(seconds / 86_400)}d`;
 }
 
+/** `2m` or `90s`: a configured period, which is not rounded. */
+export function formatPeriod(ms: Quantity): string {
+  const seconds = Number(ms) / 1000;
+  if (seconds === 0 || seconds % 60 !== 0) return `${seconds}s`;
+  return seconds % 3600 === 0 ? `${seconds / 3600}h` : `${seconds / 60}m`;
+}
+
 /** The local time of day, from milliseconds since the Unix epoch. */
 export function formatClock(ms: Quantity): string {
   return new Date(Number(ms)).toLocaleTimeString(undefined, { hourCycle: "h23" });

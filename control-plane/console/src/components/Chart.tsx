@@ -1,21 +1,19 @@
 // A chart of values over time. A value that was not measured is a shaded gap: it is never zero and never interpolated.
 
 import type { UsageAxis } from "@proto/usage_pb";
-import { useEffect, useRef, useState, type KeyboardEvent } from "react";
+import { useEffect, useRef, useState, type KeyboardEvent, type ReactNode } from "react";
 import uPlot from "uplot";
 import "uplot/dist/uPlot.min.css";
 import { formatClock } from "@/format";
 import { useTheme } from "@/shell/theme";
-import { plotOptions, type PlotSettings } from "./plot";
+import { plotOptions, type LineStyle, type PlotSettings } from "./plot";
 import "./chart.css";
 
 /** One line of a chart. */
-export interface Series {
+export interface Series extends LineStyle {
   label: string;
   /** One value per interval of the axis; NaN if it was not measured. */
   values: number[];
-  /** A variable of styles/tokens.css, such as `--series-1`. */
-  color: string;
 }
 
 interface ChartProps extends PlotSettings {
@@ -25,6 +23,8 @@ interface ChartProps extends PlotSettings {
   /** Formats a value with its unit. */
   format: (value: number) => string;
   heightPx?: number;
+  /** Renders a note below the chart, for the time of the cursor if there is one. */
+  note?: (ms: number | undefined) => ReactNode;
 }
 
 /** Returns the end of each interval of `values`, in milliseconds since the Unix epoch. */
@@ -67,6 +67,7 @@ export function Chart(props: ChartProps) {
         onKeyDown={onKeyDown}
         onBlur={() => moveCursor(undefined)}
       />
+      {props.note?.(cursor === undefined ? undefined : times[cursor])}
     </figure>
   );
 }
@@ -86,13 +87,13 @@ function usePlot(props: ChartProps, times: number[]) {
   const [plot, setPlot] = useState<uPlot>();
   const [cursor, setCursor] = useState<number>();
   const latest = useRef(props);
-  const colors = props.series.map(({ color }) => color);
+  const styles = props.series.map(({ color, shape }) => ({ color, shape }));
   useEffect(() => {
     const element = host.current;
     if (!element) return;
     const size = () => ({ width: element.clientWidth, height: element.clientHeight });
-    const options = plotOptions(() => latest.current, colors, setCursor);
-    const created = new uPlot({ ...options, ...size() }, [[], ...colors.map(() => [])], element);
+    const options = plotOptions(() => latest.current, styles, setCursor);
+    const created = new uPlot({ ...options, ...size() }, [[], ...styles.map(() => [])], element);
     const observer = new ResizeObserver(() => created.setSize(size()));
     observer.observe(element);
     setPlot(created);
@@ -100,7 +101,7 @@ function usePlot(props: ChartProps, times: number[]) {
       observer.disconnect();
       created.destroy();
     };
-  }, [useTheme(), colors.join()]);
+  }, [useTheme(), JSON.stringify(styles)]);
   useEffect(() => {
     latest.current = props;
     const lines = props.series.map(({ values }) => values.map((value) => (Number.isFinite(value) ? value : null)));

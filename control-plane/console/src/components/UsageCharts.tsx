@@ -26,14 +26,20 @@ const RANGES = [
   { value: "1h", label: "1 hour" },
 ];
 
+/** Returns the length of the history that the address selects, and the control that changes it. */
+export function usePeriod(fallback: "10m" | "1h") {
+  const [range, setRange] = useParam("usage", fallback);
+  const selector = <Segmented label="Period" value={range} options={RANGES} onChange={setRange} />;
+  return { windowSeconds: range === "10m" ? 600 : 3600, selector };
+}
+
 /** A card of charts. The ingress does not count requests by node or replica. */
 export function UsageCharts({ scope }: { scope: UsageScope }) {
   return <UsageCard key={JSON.stringify(scope)} {...scope} />;
 }
 
 function UsageCard(scope: UsageScope) {
-  const [range, setRange] = useParam("usage", "1h");
-  const windowSeconds = range === "10m" ? 600 : 3600;
+  const { windowSeconds, selector } = usePeriod("1h");
   const { namespace, service } = scope;
   const resources = useQuery(Usage.method.getResourceHistory, { ...scope, windowSeconds }, POLLING);
   const traffic = useQuery(
@@ -42,7 +48,7 @@ function UsageCard(scope: UsageScope) {
     POLLING,
   );
   return (
-    <Card title="Usage" actions={<Segmented label="Period" value={range} options={RANGES} onChange={setRange} />}>
+    <Card title="Usage" actions={selector}>
       <div className="stack">
         <Loaded query={resources} rows={5} background>
           {(history) => <Charts history={history} traffic={traffic.data?.isRouted ? traffic.data : undefined} />}
@@ -54,9 +60,15 @@ function UsageCard(scope: UsageScope) {
 }
 
 /** A history that has just begun is shown on an axis of this length. */
-const SPAN_MS_MIN = 120_000;
+export const SPAN_MS_MIN = 120_000;
 
-const MEBIBYTE = 2 ** 20;
+const short = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+const formatRate = (rate: number) => `${short.format(rate)}/s`;
+
+/** The units of charts. */
+export const CORES = { format: formatCpu, formatTick: (millis: number) => short.format(millis / 1000), top: 10 };
+export const BYTES = { format: formatBytes, formatTick: formatBytes, top: 2 ** 20, binary: true };
+export const RATE = { format: formatRate, formatTick: formatRate, top: 1 };
 
 function Charts({ history, traffic }: { history: ResourceHistory; traffic: TrafficHistory | undefined }) {
   const { axis, cpuMillis, memoryBytes } = history;
@@ -75,13 +87,12 @@ function Charts({ history, traffic }: { history: ResourceHistory; traffic: Traff
   const span = { fromMs: Math.min(first, toMs - SPAN_MS_MIN), toMs };
   const cpu = [{ label: "CPU", values: cpuMillis, color: "--series-1" }];
   const memory = [{ label: "Memory", values: memoryBytes, color: "--series-4" }];
-  const bytes = { format: formatBytes, formatTick: formatBytes, top: MEBIBYTE, binary: true };
   const hasGaps = span.fromMs < first || cpuMillis.slice(times.indexOf(first)).some(Number.isNaN);
   return (
     <>
       <div className="charts">
-        <Chart title="CPU" axis={axis} span={span} series={cpu} format={formatCpu} formatTick={formatCores} top={10} />
-        <Chart title="Memory" axis={axis} span={span} series={memory} {...bytes} />
+        <Chart title="CPU" axis={axis} span={span} series={cpu} {...CORES} />
+        <Chart title="Memory" axis={axis} span={span} series={memory} {...BYTES} />
         {traffic && <TrafficCharts traffic={traffic} span={span} />}
       </div>
       {(first !== times[0] || hasGaps) && (
@@ -94,14 +105,10 @@ function Charts({ history, traffic }: { history: ResourceHistory; traffic: Traff
   );
 }
 
-const short = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
-const formatCores = (millis: number) => short.format(millis / 1000);
-const formatRate = (rate: number) => `${short.format(rate)}/s`;
-
 /** The rates of requests and of errors. */
 export function TrafficCharts(props: { traffic: TrafficHistory; span: Span; bare?: boolean; heightPx?: number }) {
   const { traffic, ...layout } = props;
-  const shared = { ...layout, axis: traffic.axis, format: formatRate, formatTick: formatRate, top: 1 };
+  const shared = { ...layout, ...RATE, axis: traffic.axis };
   const errors = [
     { label: "4xx", values: traffic.clientErrors, color: "--warn" },
     { label: "5xx", values: traffic.serverErrors, color: "--bad" },

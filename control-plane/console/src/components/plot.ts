@@ -1,6 +1,6 @@
 // The options of uPlot for `Chart`, and the ticks of a time axis, which other views can share with a chart.
 
-import type uPlot from "uplot";
+import uPlot from "uplot";
 import { cssVariable } from "@/shell/theme";
 
 /** A stretch of time, in milliseconds since the Unix epoch. */
@@ -20,6 +20,16 @@ export interface PlotSettings {
   binary?: boolean;
   /** Leaves out the time axis, for a view that draws its own. */
   bare?: boolean;
+  /** Times that get a vertical line. */
+  marks?: number[];
+}
+
+/** How a line is drawn. */
+export interface LineStyle {
+  /** A variable of styles/tokens.css, such as `--series-1`. */
+  color: string;
+  /** With `steps`, a value holds until the next. A `limit` also does, and is dashed and not filled. */
+  shape?: "steps" | "limit";
 }
 
 /** The width of the value axis. The plot takes the rest of the chart's width. */
@@ -53,15 +63,9 @@ function roundUp(value: number, binary = false): number {
 /** Returns options in the colours of the current theme. Charts on a page share their cursor. */
 export function plotOptions(
   settings: () => PlotSettings,
-  colors: string[],
+  styles: LineStyle[],
   onCursor: (index: number | undefined) => void,
 ): Omit<uPlot.Options, "width" | "height"> {
-  const lines = colors.map(cssVariable).map((color) => ({
-    stroke: color,
-    fill: `${color}22`,
-    width: 1.5,
-    points: { show: false, filter: isolatedPoints, size: 4, fill: color },
-  }));
   return {
     ms: 1,
     padding: [8, 0, settings().bare ? 8 : 0, 0],
@@ -72,9 +76,33 @@ export function plotOptions(
       y: { range: (_, __, max) => [0, roundUp(Math.max((max ?? 0) * 1.05, settings().top), settings().binary)] },
     },
     axes: axes(settings),
-    series: [{}, ...lines],
-    hooks: { drawClear: [shadeGaps], setCursor: [(plot) => onCursor(plot.cursor.idx ?? undefined)] },
+    series: [{}, ...styles.map(line)],
+    hooks: {
+      drawClear: [shadeGaps, (plot) => drawMarks(plot, settings())],
+      setCursor: [(plot) => onCursor(plot.cursor.idx ?? undefined)],
+    },
   };
+}
+
+function line({ color, shape }: LineStyle): uPlot.Series {
+  const stroke = cssVariable(color);
+  return {
+    stroke,
+    width: 1.5,
+    points: { show: false, filter: isolatedPoints, size: 4, fill: stroke },
+    ...(shape && { paths: uPlot.paths.stepped?.({ align: 1 }) }),
+    ...(shape === "limit" ? { dash: [4 * devicePixelRatio, 3 * devicePixelRatio] } : { fill: `${stroke}22` }),
+  };
+}
+
+function drawMarks(plot: uPlot, { marks = [], span }: PlotSettings): void {
+  const { ctx, bbox } = plot;
+  ctx.save();
+  ctx.fillStyle = `${cssVariable("--info")}99`;
+  for (const ms of marks.filter((ms) => ms >= span.fromMs && ms <= span.toMs)) {
+    ctx.fillRect(Math.round(plot.valToPos(ms, "x", true)), bbox.top, devicePixelRatio, bbox.height);
+  }
+  ctx.restore();
 }
 
 /** The space that a label of the time axis needs. */

@@ -11,6 +11,7 @@ import type { Closable } from "@/components/DialogButton";
 import { Loaded, Notice } from "@/components/States";
 import { toast } from "@/components/Toasts";
 import { plural } from "@/format";
+import { isAsleep } from "../applications/cells";
 import { Names } from "./parts";
 
 const LIFECYCLE = {
@@ -87,11 +88,13 @@ export function ScaleDialog(props: Closable & { namespace: string; service?: str
   const rows = (query.data?.services ?? [])
     .filter(({ name, mode }) => (service ? name === service : mode === "replicated"))
     .toSorted((a, b) => a.name.localeCompare(b.name))
-    .map(({ name, replicas: counts, isStopped }) => {
-      // A stopped service desires no replicas, whatever its count.
-      const current = isStopped ? undefined : (counts?.desired ?? 0);
+    .map((summary) => {
+      const { name, replicas: counts, isStopped } = summary;
+      // A stopped or sleeping service desires no replicas, whatever its count.
+      const current = isStopped || isAsleep(summary) ? undefined : (counts?.desired ?? 0);
+      const placeholder = isAsleep(summary) ? "Asleep" : "Stopped";
       const text = texts.get(name) ?? `${current ?? ""}`;
-      return { name, text, current, replicas: text === "" ? current : Number(text) };
+      return { name, text, placeholder, current, replicas: text === "" ? current : Number(text) };
     });
   const changed = rows.flatMap(({ name, current, replicas }) =>
     replicas === undefined || replicas === current ? [] : [{ name, replicas, removed: (current ?? 0) - replicas }],
@@ -118,14 +121,14 @@ export function ScaleDialog(props: Closable & { namespace: string; service?: str
           rows.length === 0 ? (
             <p>No service has a number of replicas.</p>
           ) : (
-            rows.map(({ name, text }) => (
+            rows.map(({ name, text, placeholder }) => (
               <label key={name} className="row count">
                 <span className="grow truncate">{service ? "Replicas" : name}</span>
                 <input
                   type="number"
                   min={0}
                   max={UINT32_MAX}
-                  placeholder="Stopped"
+                  placeholder={placeholder}
                   value={text}
                   onChange={(event) => setTexts(new Map(texts).set(name, event.target.value))}
                 />

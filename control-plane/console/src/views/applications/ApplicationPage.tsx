@@ -16,8 +16,9 @@ import { Time } from "@/components/Time";
 import { UsageCharts } from "@/components/UsageCharts";
 import { capitalize, formatCount, plural } from "@/format";
 import { paths } from "@/paths";
+import { WakeButton } from "./actions";
 import { ApplicationActions } from "./ApplicationActions";
-import { crumbsOf, formatImage, NoMatches, Readiness, StatusCell } from "./cells";
+import { crumbsOf, formatImage, isAsleep, NoMatches, Readiness, StatusCell } from "./cells";
 import { ExplainButton, ExplanationNotice, isProblem } from "./Explanation";
 import { Releases } from "./Releases";
 import { ServiceGraph } from "./ServiceGraph";
@@ -82,9 +83,11 @@ function Application({ namespace }: { namespace: string }) {
   const history = useQuery(Cluster.method.listReleases, canList ? { namespace } : null, {
     refreshMs: RELEASES_REFRESH_MS,
   });
+  const asleep = services.filter(isAsleep).map(({ name }) => name);
   const actions = (
     <>
       <Links namespace={namespace} />
+      {asleep.length > 0 && <WakeButton namespace={namespace} services={asleep} />}
       {counts && counts.total > 0 && (
         <ApplicationActions {...{ namespace, counts }} canRollBack={Boolean(history.data?.previous)} />
       )}

@@ -1,6 +1,7 @@
 // The replicas of a service, problems first, each with the reason for its state.
 
 import { Summaries, type ReplicaSummary, type ServiceSummary } from "@proto/summaries_pb";
+import { Moon } from "lucide-react";
 import { Link } from "wouter";
 import { useStream } from "@/api/query";
 import { Pager, ProblemsFilter, SearchInput, useWindow } from "@/components/Filters";
@@ -10,7 +11,7 @@ import { Table, type Column } from "@/components/Table";
 import { Time } from "@/components/Time";
 import { formatCount } from "@/format";
 import { paths, useParam } from "@/paths";
-import { isJob, NodeLink, NoMatches, StatusCell } from "./cells";
+import { isAsleep, isJob, NodeLink, NoMatches, StatusCell } from "./cells";
 import { ExplainButton } from "./Explanation";
 
 const COLUMNS: Column<ReplicaSummary>[] = [
@@ -43,7 +44,13 @@ export function ReplicasTab({ service }: { service: ServiceSummary }) {
   const query = useStream(Summaries.method.watchReplicas, request, { keepPrevious: true });
   const empty = (
     <NoMatches window={window} noun="replicas">
-      <Empty title="No replicas are running" />
+      {isAsleep(service) ? (
+        <Empty icon={Moon} title="Asleep">
+          The next request or connection wakes it, and is answered once a replica is ready.
+        </Empty>
+      ) : (
+        <Empty title="No replicas are running" />
+      )}
     </NoMatches>
   );
   const filters = (
@@ -59,7 +66,7 @@ export function ReplicasTab({ service }: { service: ServiceSummary }) {
   const goal = isJob(service) ? "completed" : "ready";
   const counts = `${formatCount(replicas?.[goal] ?? 0)} of ${formatCount(replicas?.desired ?? 0)} ${goal}`;
   return (
-    <Card flush title="Replicas" description={counts} actions={filters}>
+    <Card flush title="Replicas" description={!isAsleep(service) && counts} actions={filters}>
       <Loaded query={query}>
         {({ replicas: rows, total }) => (
           <>

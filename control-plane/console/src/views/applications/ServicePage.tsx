@@ -28,6 +28,7 @@ import { ExplainButton, ExplanationNotice, isProblem, isUnsettled } from "./Expl
 import { NetworkTab } from "./NetworkTab";
 import { ReplicasTab } from "./ReplicasTab";
 import { RunsTab } from "./RunsTab";
+import { ScalingTab } from "./ScalingTab";
 import { ServiceTerminal } from "./ServiceTerminal";
 import { LogViewer, TabbedContent, type Tab } from "./TabbedContent";
 
@@ -102,6 +103,12 @@ function Content(props: { detail: ServiceDetail; summary: ServiceSummary; tab: s
     },
     { id: "rollout", label: "Rollout", allowed: hasReplicas, content: <RolloutTab {...{ detail, summary, window }} /> },
     { id: "history", label: "History", allowed: true, content: <HistoryTab {...{ detail, summary }} /> },
+    {
+      id: "scaling",
+      label: "Scaling",
+      allowed: summary.mode === "replicated",
+      content: <ScalingTab service={summary} />,
+    },
     {
       id: "usage",
       label: "Usage",

@@ -8,9 +8,11 @@ import { useStream } from "@/api/query";
 import { Card } from "@/components/Page";
 import { Empty, Loaded } from "@/components/States";
 import { paths } from "@/paths";
+import { isAsleep } from "./cells";
 
 /** Continues to the terminal of a running replica, preferably a ready one. */
-export function ServiceTerminal({ service: { namespace, name } }: { service: ServiceSummary }) {
+export function ServiceTerminal({ service }: { service: ServiceSummary }) {
+  const { namespace, name } = service;
   const query = useStream(Summaries.method.watchReplicas, { namespace, service: name });
   const running = query.data?.replicas.filter(({ phase }) => phase === Phase.RUNNING) ?? [];
   const replica = running.find(({ ready }) => ready) ?? running[0];
@@ -20,7 +22,9 @@ export function ServiceTerminal({ service: { namespace, name } }: { service: Ser
       <Loaded query={query}>
         {() => (
           <Empty icon={SquareTerminal} title="No replica is running">
-            The terminal opens as soon as one is.
+            {isAsleep(service)
+              ? "The service is asleep. Wake it to open a terminal."
+              : "The terminal opens as soon as one is."}
           </Empty>
         )}
       </Loaded>

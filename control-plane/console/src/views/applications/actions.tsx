@@ -2,7 +2,7 @@
 
 import { Cluster, ControlCronJobRequest_Action as CronAction, type ServiceReply } from "@proto/cluster_pb";
 import type { ServiceDetail, ServiceSummary } from "@proto/summaries_pb";
-import { Pause, Play, RotateCw, Scaling, Square, Trash2 } from "lucide-react";
+import { Pause, Play, RotateCw, Scaling, Square, Sun, Trash2 } from "lucide-react";
 import { useLocation } from "wouter";
 import { useCan } from "@/api/access";
 import { call } from "@/api/client";
@@ -14,7 +14,7 @@ import { capitalize } from "@/format";
 import { paths } from "@/paths";
 import { QuestionDialog } from "../actions/parts";
 import { LifecycleDialog, ScaleDialog } from "../actions/services";
-import { isCronJob, isJob } from "./cells";
+import { isAsleep, isCronJob, isJob } from "./cells";
 
 /** A service as its stream reports it. */
 export interface ServiceProps {
@@ -56,6 +56,7 @@ export function ServiceActions({ detail, summary }: ServiceProps) {
   return (
     <>
       {mayUpdate === undefined && <span hidden aria-busy />}
+      {isAsleep(summary) && <WakeButton namespace={namespace} services={[service]} />}
       <DialogButton
         key={verb}
         icon={verb === "Start" ? Play : Square}
@@ -86,6 +87,18 @@ export function ServiceActions({ detail, summary }: ServiceProps) {
         Delete
       </DialogButton>
     </>
+  );
+}
+
+/** Wakes sleeping services without a request, like `gantry compose start`. Their dependencies wake with them. */
+export function WakeButton({ namespace, services }: { namespace: string; services: string[] }) {
+  const wake = () => call(Cluster.method.startServices, { namespace, services });
+  return (
+    useCan("update", "services", namespace) && (
+      <ActionButton icon={Sun} run={wake} done={`Waking ${services.join(", ")}`}>
+        Wake
+      </ActionButton>
+    )
   );
 }
 

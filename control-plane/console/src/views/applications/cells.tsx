@@ -20,6 +20,10 @@ export const isCronJob = ({ mode }: ServiceSummary) => mode === "cron job";
 /** Returns whether the replicas of a service run to completion. */
 export const isJob = ({ mode }: ServiceSummary) => mode === "job" || mode === "global job";
 
+/** Returns whether a service sleeps. Any other replicated service that desires no replica is not healthy, but inactive. */
+export const isAsleep = ({ mode, status, replicas }: ServiceSummary) =>
+  mode === "replicated" && status?.condition === SummaryCondition.HEALTHY && !replicas?.desired;
+
 /** A status with its reason unless it is healthy, followed by `children`. */
 export function StatusCell({ status, children }: { status: SummaryStatus | undefined; children?: ReactNode }) {
   return (

@@ -45,6 +45,8 @@ pub enum InjectedBug {
     DamagedVoter,
     /// A job does not count its terminating replicas towards its parallelism.
     UncountedTerminating,
+    /// A node does not report the connections that are open.
+    HiddenConnections,
     /// For [`crate::data`]: a node removes a complete copy that the leader does not know.
     DiscardStandby,
     /// For [`crate::data`]: nodes report no lineages, so that a restore undoes a failover.
@@ -57,7 +59,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All bugs with their command-line names.
-    pub const ALL: [(&'static str, Self); 22] = [
+    pub const ALL: [(&'static str, Self); 23] = [
         ("ack-early", Self::AckEarly),
         ("skip-drain", Self::SkipDrain),
         ("overbook", Self::Overbook),
@@ -76,6 +78,7 @@ impl InjectedBug {
         ("unordered", Self::Unordered),
         ("damaged-voter", Self::DamagedVoter),
         ("uncounted-terminating", Self::UncountedTerminating),
+        ("hidden-connections", Self::HiddenConnections),
         ("discard-standby", Self::DiscardStandby),
         ("no-lineage", Self::NoLineage),
         ("no-retention", Self::NoRetention),
@@ -130,6 +133,7 @@ pub(crate) fn corrupt(bug: Option<InjectedBug>, write: &mut Transaction, state: 
         Some(
             InjectedBug::AckEarly
             | InjectedBug::Diverge
+            | InjectedBug::HiddenConnections
             | InjectedBug::Unsaved
             | InjectedBug::Unordered
             | InjectedBug::DamagedVoter

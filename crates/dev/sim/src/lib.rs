@@ -8,13 +8,14 @@
 //!
 //! A run plays a script of client actions and faults. All faults then heal, and the cluster must converge within a
 //! bounded time. Invariants are checked throughout, against the committed log. In half of the runs the clients use the Kubernetes API,
-//! through the production translator. [`data`] is a second scenario, for the contents of volumes.
+//! through the production translator. [`data`] is a scenario for the contents of volumes, and [`machines`] one for machine pools.
 //!
 //! **Invariant:** the same script always produces a bit-identical run.
 
 mod bugs;
 pub mod data;
 pub mod kubernetes;
+pub mod machines;
 mod rng;
 mod run;
 mod script;

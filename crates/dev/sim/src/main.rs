@@ -6,11 +6,12 @@
 //! gantry-sim --script FILE [--trace]
 //! ```
 //!
-//! With `--data`, each of these runs the scenario for the contents of volumes.
+//! With `--data`, each of these runs the scenario for the contents of volumes. `--machines` runs that for machine pools, with
+//! `--seeds` or `--seed`.
 
 use std::process::ExitCode;
 
-use gantry_sim::{InjectedBug, Script, Violation, data, run, run_all, shrink};
+use gantry_sim::{InjectedBug, Script, Violation, data, machines, run, run_all, shrink};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -25,6 +26,7 @@ struct Options {
     seed: Option<u64>,
     script: Option<String>,
     is_data: bool,
+    is_machines: bool,
     bug: Option<InjectedBug>,
     threads: Option<usize>,
     verbose: bool,
@@ -52,6 +54,7 @@ fn options(mut args: impl Iterator<Item = String>) -> Result<Options, String> {
             "--seed" => options.seed = Some(number(&value()?)?),
             "--script" => options.script = Some(value()?),
             "--data" => options.is_data = true,
+            "--machines" => options.is_machines = true,
             "--inject" => {
                 let name = value()?;
                 options.bug = Some(InjectedBug::from_name(&name).ok_or(format!("unknown bug '{name}'"))?);
@@ -79,11 +82,27 @@ fn range(text: &str) -> Result<std::ops::Range<u64>, String> {
 
 /// Returns whether no invariant was violated.
 fn execute(options: &Options) -> Result<bool, String> {
+    if options.is_machines {
+        return execute_machines(options);
+    }
     Ok(match options.seed.is_some() || options.script.is_some() {
         true if options.is_data => replay_data(&load(options, data::Script::from_seed)?, options),
         true => replay(&load(options, Script::from_seed)?, options),
         false => campaign(options.seeds.clone().unwrap_or(0..200), options),
     })
+}
+
+fn execute_machines(options: &Options) -> Result<bool, String> {
+    if options.is_data
+        || options.bug.is_some()
+        || [&options.script, &options.shrink, &options.save]
+            .iter()
+            .any(|file| file.is_some())
+    {
+        return Err("--machines accepts only --seeds, --seed, --threads and --trace".to_string());
+    }
+    let single = options.seed.map(|seed| seed..seed + 1);
+    Ok(campaign(single.or(options.seeds.clone()).unwrap_or(0..200), options))
 }
 
 /// Reads or generates the script, and saves it if that is requested.
@@ -146,13 +165,18 @@ fn campaign(seeds: std::ops::Range<u64>, options: &Options) -> bool {
         .threads
         .unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
     let run_seed = |seed| match options.is_data {
+        false if options.is_machines => machines::run(seed, None, options.verbose),
         true => data::run(&data::Script::from_seed(seed), options.bug, false),
         false => run(&Script::from_seed(seed), options.bug, false).violation,
     };
     let failures = run_all(seeds.clone(), run_seed, threads, FAILURES_MAX);
     let injected = InjectedBug::ALL.iter().find(|(_, bug)| Some(*bug) == options.bug);
     let bug = injected.map_or_else(String::new, |(name, _)| format!(" --inject {name}"));
-    let scenario = if options.is_data { "--data " } else { "" };
+    let scenario = match (options.is_data, options.is_machines) {
+        (true, _) => "--data ",
+        (false, true) => "--machines ",
+        (false, false) => "",
+    };
     for (seed, violation) in &failures {
         let first = violation.message.lines().next().unwrap_or_default();
         println!("seed {seed}: {} at {} ms: {first}", violation.invariant, violation.at);

@@ -20,6 +20,8 @@ pub struct RunResult {
     pub entries: usize,
     /// Number of rebalancing moves.
     pub moves: usize,
+    /// Number of times that a sleeping service was woken.
+    pub wake_ups: usize,
     /// Numbers of released and of adopted replicas.
     pub transfers: (usize, usize),
     /// Number of images that nodes have prepared.
@@ -45,6 +47,7 @@ pub fn run(script: &Script, bug: Option<InjectedBug>, verbose: bool) -> RunResul
         hash: world.trace.hash(),
         entries: world.check.committed(),
         moves: world.check.moves.len(),
+        wake_ups: world.check.wake_ups,
         transfers: world.check.transfers,
         prepared_images: world.nodes.iter().map(|node| node.prepared_count).sum(),
         ended_at: world.now,

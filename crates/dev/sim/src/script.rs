@@ -3,6 +3,7 @@
 
 mod gangs;
 mod moves;
+mod sleep;
 
 use std::collections::BTreeMap;
 
@@ -284,6 +285,7 @@ impl Script {
         match (seed / SEEDS_PER_BLOCK).is_multiple_of(2) {
             true if seed % SEEDS_PER_BLOCK == 12 => Self::with_moves(seed),
             true if seed % SEEDS_PER_BLOCK == 13 => Self::with_gangs(seed),
+            true if seed % SEEDS_PER_BLOCK == 14 => Self::with_sleep(seed),
             true => Self::native(seed),
             false => Self::kubernetes(seed),
         }

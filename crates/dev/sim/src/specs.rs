@@ -417,6 +417,7 @@ pub fn healed(spec: &ServiceSpec) -> ServiceSpec {
     }
     healed.depends_on.clear();
     healed.autoscale = None;
+    healed.demand = Default::default();
     if let Some(cron) = &mut healed.cron {
         cron.suspend = true;
     }

@@ -59,6 +59,24 @@ fn making_room_and_consolidation_violate_no_invariant() {
 }
 
 #[test]
+fn sleep_and_wake_ups_violate_no_invariant() {
+    let mut wake_ups = 0;
+    for seed in [14, 46, 78, 110] {
+        let result = run(&Script::with_sleep(seed), None, false);
+        assert_eq!(result.violation, None, "replay with gantry-sim --seed {seed} --trace");
+        wake_ups += result.wake_ups;
+    }
+    assert!(wake_ups > 0);
+}
+
+#[test]
+fn sleep_that_cuts_a_connection_is_detected() {
+    let bug = Some(InjectedBug::HiddenConnections);
+    let mut scripts = (206..SEEDS_PER_BUG).map(Script::with_sleep);
+    assert!(scripts.any(|script| violated_invariant(&script, bug) == Some("sleep")));
+}
+
+#[test]
 fn replicas_rebalance_to_new_nodes() {
     let mut moves = 0;
     let is_enough = (0..24).any(|seed| {

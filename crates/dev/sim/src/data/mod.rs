@@ -19,7 +19,7 @@ mod disk;
 mod machine;
 mod operator;
 mod oracle;
-mod project;
+pub(crate) mod project;
 mod recovery;
 mod script;
 mod world;

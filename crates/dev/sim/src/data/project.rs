@@ -10,7 +10,7 @@ use gantry_state::{Object, Op};
 use super::machine::ANONYMOUS_TARGET;
 use super::script::{Layout, Standby};
 
-const IMAGE: &str = "docker.io/library/db:1";
+pub(crate) const IMAGE: &str = "docker.io/library/db:1";
 
 pub(super) fn name(text: &str) -> Name {
     Name::new(text).expect("the names of the project are valid")
@@ -102,7 +102,7 @@ fn policy(volume: &str, standby: Standby) -> VolumePolicy {
     }
 }
 
-pub(super) fn initial_objects(now: Timestamp) -> Vec<Op> {
+pub(crate) fn initial_objects(now: Timestamp) -> Vec<Op> {
     let digest = format!("sha256:{}", "1".repeat(64));
     let nodes: Vec<NodeId> = (1..=super::script::NODES as u64).map(NodeId).collect();
     let image = serde_json::json!({

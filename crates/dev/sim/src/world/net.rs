@@ -429,10 +429,10 @@ impl World {
             }
             AgentMessage::Metrics(samples) => {
                 let at = DurationMs(self.now);
-                let controller = &mut leader.controller;
-                samples
-                    .into_iter()
-                    .for_each(|sample| controller.record_sample(sample, at));
+                for sample in samples {
+                    self.check.check_demand(self.now, &sample);
+                    leader.controller.record_sample(sample, at);
+                }
             }
             AgentMessage::Applied(set) => {
                 if session.applied(set, &mut leader.acks) {

@@ -1,6 +1,7 @@
 //! A simulated machine: its containers, disk, data path and agent. The agent's workers drive the production lifecycle
 //! state machines.
 
+mod clients;
 mod containers;
 mod images;
 mod worker;
@@ -10,11 +11,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use gantry_leader::{MetricSample, Report};
 use gantry_lifecycle::{Action, AssignmentSet, Attempt, Event as LifecycleEvent, Machine, Update};
 use gantry_model::assignment::{Assignment, ReplicaAssignment};
+use gantry_model::demand::UsageSample;
 use gantry_model::object::{ClusterConfig, Slot};
 use gantry_model::phase::{Exit, Observed};
 use gantry_model::spec::Usage;
 use gantry_model::usage_report::UsageReport;
-use gantry_model::{ByteSize, MilliCpu, NodeId, ReplicaId, ServiceId, Timestamp};
+use gantry_model::{ByteSize, DurationMs, MilliCpu, NodeId, ReplicaId, ServiceId, Timestamp};
 
 use crate::bugs::InjectedBug;
 use crate::rng::Rng;
@@ -22,6 +24,8 @@ use crate::script::{Host, SERVERS};
 use crate::specs::Behavior;
 use crate::world::net::{AgentMessage, ConnectionId, ServerMessage};
 use crate::world::{Event, World};
+pub use clients::Client;
+use clients::Policies;
 
 /// Possible wall clock skews of nodes: none, a few seconds, or a time zone.
 const SKEWS_MS: [i64; 8] = [0, 0, 0, 0, -3_000, 3_000, -3_600_000, 3_600_000];
@@ -74,6 +78,10 @@ pub struct Node {
     pub saved: Vec<Assignment>,
     /// The routes in effect. They are kernel state and outlive the agent.
     pub routes: Routes,
+    /// The demand policies in effect, which also outlive the agent.
+    policies: Policies,
+    /// The connections of clients, by frontend.
+    pub clients: BTreeMap<ServiceId, Client>,
     /// Lease expiry, as recorded by the agent for shims and later agents. Lost on reboot.
     pub leased_until: u64,
     /// Clock drift in parts per thousand.
@@ -132,8 +140,8 @@ pub struct Agent {
     observed: BTreeMap<ReplicaId, Observed>,
     removed: BTreeSet<ReplicaId>,
     unreported: BTreeSet<ReplicaId>,
-    wanted: (u64, u64, Routes),
-    applying: Option<(u64, u64, Routes)>,
+    wanted: (u64, u64, Routes, Policies),
+    applying: Option<(u64, u64, Routes, Policies)>,
     /// Whether the agent believes that the node holds its lease.
     has_lease: bool,
     /// The saved set, and the time at which to apply all of it unless a leader has sent one.
@@ -192,6 +200,8 @@ impl Node {
             volumes: BTreeMap::new(),
             saved: Vec::new(),
             routes: Routes::new(),
+            policies: Policies::new(),
+            clients: BTreeMap::new(),
         }
     }
 
@@ -256,7 +266,7 @@ impl World {
             observed: BTreeMap::new(),
             removed: BTreeSet::new(),
             unreported: BTreeSet::new(),
-            wanted: (0, 0, Routes::new()),
+            wanted: Default::default(),
             applying: None,
         });
         if is_first || (self.bug == Some(InjectedBug::OldRoutes) && !self.nodes[node].saved.is_empty()) {
@@ -285,6 +295,8 @@ impl World {
         machine.boot += 1;
         machine.containers.clear();
         machine.routes.clear();
+        machine.policies.clear();
+        machine.clients.clear();
         machine.leased_until = 0;
     }
 
@@ -310,6 +322,7 @@ impl World {
         self.check_lease(node);
         self.fall_back_to_saved_state(node);
         self.prepare_images(node);
+        self.advance_clients(node);
         self.maintain_session(node, incarnation);
         self.flush(node);
         let now = self.now;
@@ -338,7 +351,8 @@ impl World {
                 agent.beat_at = now + HEARTBEAT_MS;
                 let renew = agent.set.replicas().any(|replica| replica.spec.is_leased());
                 self.send_up(connection, AgentMessage::Heartbeat(now, renew));
-                let samples = self.measure(node);
+                let mut samples = self.measure(node);
+                samples.extend(self.measure_demand(node));
                 if !samples.is_empty() {
                     self.send_up(connection, AgentMessage::Metrics(samples));
                 }
@@ -372,13 +386,15 @@ impl World {
                 .get(&worker.item.service)
                 .map_or(1, |all| all.len().max(1));
             let cpu = MilliCpu(load(worker.item.service) / sharing as u64);
-            MetricSample::Use(
-                *id,
-                Usage {
+            let sample = UsageSample {
+                period: DurationMs(HEARTBEAT_MS),
+                usage: Usage {
                     cpu,
                     ..Usage::default()
                 },
-            )
+                is_saturated: false,
+            };
+            MetricSample::Use(*id, sample)
         };
         scaled.map(sample).chain(self.measure_load(node)).collect()
     }
@@ -624,7 +640,11 @@ impl World {
         let routes: Routes = services
             .map(|(id, service)| (*id, service.endpoints.iter().map(|endpoint| endpoint.replica).collect()))
             .collect();
-        agent.wanted = (agent.epoch, agent.set.number(), routes);
+        let policies = agent.set.services().iter().filter_map(|(id, service)| {
+            let policy = service.demand.as_deref().filter(|policy| policy.can_sleep)?;
+            Some((*id, *policy))
+        });
+        agent.wanted = (agent.epoch, agent.set.number(), routes, policies.collect());
         self.apply_network(node);
     }
 
@@ -647,10 +667,11 @@ impl World {
         let Some(agent) = self.nodes[node].agent.as_mut() else {
             return;
         };
-        let Some((epoch, number, routes)) = agent.applying.take() else {
+        let Some(applied) = agent.applying.take() else {
             return;
         };
-        let again = agent.wanted != (epoch, number, routes.clone());
+        let again = agent.wanted != applied;
+        let (epoch, number, routes, policies) = applied;
         let acknowledges = epoch == agent.epoch && number > 0;
         let connection = agent.connection;
         self.trace.log(self.now, || {
@@ -658,7 +679,12 @@ impl World {
         });
         self.check.check_routes(self.now, &self.nodes[node], &routes);
         self.nodes[node].routes = routes;
+        self.nodes[node].policies = policies;
         if let Some(connection) = connection.filter(|_| acknowledges) {
+            let demand = self.measure_demand(node);
+            if !demand.is_empty() {
+                self.send_up(connection, AgentMessage::Metrics(demand));
+            }
             self.send_up(connection, AgentMessage::Applied(number));
         }
         if again {

@@ -498,6 +498,7 @@ fn describe_op(op: &Op, state: &State) -> String {
             format!("{} pending: {why:?}", name(replica))
         }
         Op::Relocate { replica, request } => format!("{} is relocated: {request:?}", name(replica)),
+        Op::ClearRelocation { replica } => format!("{} may move again", name(replica)),
         Op::SetMetadata { replica, metadata } => format!("{} has labels {:?}", name(replica), metadata.labels),
         Op::Transfer { replica, service, .. } => format!("{} moves to service {service}", name(replica)),
         Op::Prepare { replica, preparation } => format!("{} prepared: {preparation:?}", name(replica)),

@@ -21,6 +21,7 @@ mod placement;
 mod pods;
 mod rate_limit;
 mod scale;
+mod sleep;
 mod surge;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -99,6 +100,10 @@ pub struct Checker {
     moves_by_slot: BTreeMap<(ServiceId, Slot), u32>,
     /// Numbers of released and of adopted replicas.
     pub(crate) transfers: (usize, usize),
+    /// Number of times that a sleeping service was woken before the repairs.
+    pub(crate) wake_ups: usize,
+    /// How often a node has reported a held connection, by service and the revision at which that went to sleep.
+    ignored_demand: BTreeMap<(NodeId, ServiceId, u64), u32>,
 }
 
 impl Checker {
@@ -149,6 +154,7 @@ impl Checker {
                     match before {
                         Some(Object::Service(before)) => {
                             self.check_scale(now, before, service);
+                            self.check_sleep(now, before, service, nodes);
                             self.job_changed(now, before, service);
                         }
                         Some(_) | None => self.check_run(now, service),
@@ -208,7 +214,7 @@ impl Checker {
             let newest = self.served.entry((after.service, after.slot)).or_default();
             *newest = after.created_at.max(*newest);
         }
-        if before.extra.relocation.is_none() && after.extra.relocation.is_some() {
+        if before.relocation().is_none() && after.relocation().is_some() {
             self.check_move(now, after);
             self.check_mover(now, after);
         }

@@ -1,5 +1,7 @@
-"""Draws measurements as an SVG image: one panel of horizontal bars for each, on a linear scale that starts at zero."""
+"""Draws measurements as an SVG image: panels of horizontal bars or of replicas over time, on linear scales that start at zero."""
 
+import collections
+import math
 from xml.sax.saxutils import escape
 
 COLUMNS = 3
@@ -36,6 +38,71 @@ def draw(panels, caption):
             elements += panel(MARGIN + column * PANEL_WIDTH, y, title, bars)
         y += TITLE_HEIGHT + max(len(bars) for _, bars in row) * BAR_PITCH + MARGIN
     elements.append(text(MARGIN, y + 8, caption, ' fill="#59636e"'))
-    size = f'width="{COLUMNS * PANEL_WIDTH + MARGIN}" height="{y + 8 + MARGIN}"'
+    return image(COLUMNS * PANEL_WIDTH + MARGIN, y + 8 + MARGIN, elements)
+
+
+def image(width, height, elements):
+    size = f'width="{width}" height="{height}"'
     head = f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="Helvetica, Arial, sans-serif" font-size="12" fill="#1f2328">'
     return "\n".join([head, f'<rect {size} fill="#fff"/>', *elements, "</svg>\n"])
+
+
+# Each series is a list of `(seconds, replicas)`, in which a value holds until the next. `failures` are times.
+Timeline = collections.namedtuple("Timeline", "title demand ideal replicas failures")
+
+PLOT_WIDTH = 450
+PLOT_HEIGHT = 100
+AXIS_WIDTH = 24
+TIMELINE_PITCH = (PLOT_WIDTH + AXIS_WIDTH + 2 * MARGIN, TITLE_HEIGHT + PLOT_HEIGHT + 2 * MARGIN)
+DEMAND = 'fill="#d8dee4"'
+IDEAL = 'fill="none" stroke="#1f2328" stroke-dasharray="3 2"'
+REPLICAS = f'fill="none" stroke="{FIRST_COLOR}" stroke-width="2"'
+FAILURES = 'fill="none" stroke="#cf222e" stroke-width="1.5"'
+MUTED = ' fill="#59636e"'
+
+
+def steps(series, x_of, y_of):
+    """Returns the path of a series from its first value to the right edge."""
+    changes = [point for earlier, point in zip(series, series[1:]) if point[1] != earlier[1]]
+    return f"0 {y_of(series[0][1]):.1f}" + "".join(f"H{x_of(at):.1f}V{y_of(value):.1f}" for at, value in changes) + f"H{PLOT_WIDTH}"
+
+
+def timeline(panel, seconds):
+    """Yields the elements of a panel, relative to the top left corner of its plot."""
+    top = 2 * math.ceil(max(value for _, value in panel.demand + panel.replicas) / 2 + 0.01)
+
+    def x_of(at):
+        return PLOT_WIDTH * at / seconds
+
+    def y_of(value):
+        return PLOT_HEIGHT * (1 - value / top)
+
+    yield text(0, -10, panel.title, ' font-weight="600"')
+    for value in (0, top // 2, top):
+        yield f'<path d="M0 {y_of(value):.1f}h{PLOT_WIDTH}" stroke="#eaeef2"/>'
+        yield text(-6, round(y_of(value)) + 4, str(value), f' text-anchor="end"{MUTED}')
+    for sixth in range(7):
+        yield text(PLOT_WIDTH * sixth / 6, PLOT_HEIGHT + 16, f"{seconds * sixth / 6:.0f} s", f' text-anchor="middle"{MUTED}')
+    yield f'<path d="M{steps(panel.demand, x_of, y_of)}V{PLOT_HEIGHT}H0z" {DEMAND}/>'
+    yield f'<path d="M{steps(panel.replicas, x_of, y_of)}" {REPLICAS}/>'
+    yield f'<path d="M{steps(panel.ideal, x_of, y_of)}" {IDEAL}/>'
+    if panel.failures:
+        yield f'<path d="{"".join(f"M{x} {PLOT_HEIGHT}v-8" for x in sorted({round(x_of(at)) for at in panel.failures}))}" {FAILURES}/>'
+
+
+def legend(y):
+    keys = [("M0 -10h24v12H0z", DEMAND, "Arrivals, divided by the target"), ("M0 -4h24", IDEAL, "Ideal replicas"),
+            ("M0 -4h24", REPLICAS, "Running containers"), ("M12 0v-8", FAILURES, "Failed requests")]
+    for index, (path, look, label) in enumerate(keys):
+        yield f'<g transform="translate({MARGIN + AXIS_WIDTH + index * TIMELINE_PITCH[0] // 2} {y})"><path d="{path}" {look}/>{text(32, 0, label)}</g>'
+
+
+def draw_timelines(panels, seconds):
+    """Returns the image of `Timeline`s in two columns, followed by their legend."""
+    elements = []
+    for index, panel in enumerate(panels):
+        x = MARGIN + AXIS_WIDTH + index % 2 * TIMELINE_PITCH[0]
+        y = MARGIN + TITLE_HEIGHT + index // 2 * TIMELINE_PITCH[1]
+        elements += [f'<g transform="translate({x} {y})">', *timeline(panel, seconds), "</g>"]
+    bottom = math.ceil(len(panels) / 2) * TIMELINE_PITCH[1] + 2 * MARGIN
+    return image(2 * TIMELINE_PITCH[0] + MARGIN, bottom + MARGIN, [*elements, *legend(bottom)])

@@ -111,14 +111,19 @@ class Lab:
         """Runs a command on a host and returns its stdout."""
         return run(self.command(host, command), **options)
 
-    @contextlib.contextmanager
     def network(self, host):
         """Moves this thread to a host's network namespace."""
+        return self.network_of(self.init_pid(host))
+
+    @staticmethod
+    @contextlib.contextmanager
+    def network_of(pid):
+        """Moves this thread to the network namespace of a process."""
         def enter(namespace):
             if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), CLONE_NEWNET) != 0:
                 raise Failed(f"setns: {os.strerror(ctypes.get_errno())}")
 
-        with open("/proc/thread-self/ns/net") as own, open(f"/proc/{self.init_pid(host)}/ns/net") as other:
+        with open("/proc/thread-self/ns/net") as own, open(f"/proc/{pid}/ns/net") as other:
             enter(other)
             try:
                 yield

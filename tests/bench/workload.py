@@ -2,6 +2,9 @@
 
 import contextlib
 import os
+import time
+
+from lab import Failed, until
 
 
 def realm(version):
@@ -33,6 +36,22 @@ def processes(versions):
     lines = command_lines().values()
     endings = [f"\0-r\0{realm(version)}\0".encode() for version in versions]
     return [sum(line.endswith(ending) for line in lines) for ending in endings]
+
+
+def change(system, request, old, new):
+    """Returns the seconds until a request has resulted in `old` replicas of version 1 and `new` replicas of version 2."""
+    started = time.perf_counter()
+    request()
+    # Each poll takes CPU time from the system, so the interval grows with the time that has passed.
+    while processes([1, 2]) != [old, new]:
+        if (elapsed := time.perf_counter() - started) > 300:
+            raise Failed(f"timed out waiting for {[old, new]} replicas of the two versions; {processes([1, 2])} run")
+        time.sleep(min(0.002 + elapsed / 30, 0.1))
+    if old or new:
+        until(f"{old + new} replicas are reported as running", lambda: system.is_running(old + new))
+    seconds = time.perf_counter() - started
+    system.settle()
+    return seconds
 
 
 class System:

@@ -11,6 +11,8 @@ use crate::{Object, document, uid};
 pub(crate) const BUILT_IN: &str = "gantry";
 /// The usual class of ingress-nginx, which is served unless an IngressClass gives it to another controller.
 pub(super) const NGINX: &str = "nginx";
+/// The class of Traefik on k3s, which is served like [`NGINX`].
+pub(super) const TRAEFIK: &str = "traefik";
 /// The controller of the classes that the built-in ingress serves.
 pub(super) const CONTROLLER: &str = "gantry.io/ingress";
 const ANNOTATION_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
@@ -46,7 +48,7 @@ pub(super) fn foreign_class(state: &State, ingress: &Value) -> Option<String> {
     });
     let name = match class {
         Some(class) => Some(class.text("metadata.name")).filter(|_| class.text("spec.controller") != CONTROLLER),
-        None => named.filter(|name| ![BUILT_IN, NGINX].contains(name)),
+        None => named.filter(|name| ![BUILT_IN, NGINX, TRAEFIK].contains(name)),
     };
     name.map(str::to_string)
 }

@@ -8,6 +8,7 @@ mod overridden;
 mod protections;
 mod rules;
 mod settings;
+mod traefik;
 
 use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_model::resource::{Kind, ResourceKey, RouteSpec, Spec};

@@ -48,7 +48,8 @@ impl Settings {
     pub(super) fn read(ingress: &Value) -> Result<(Self, Vec<String>), FieldError> {
         let mut annotations = Annotations::of(ingress);
         let has_nginx_class = named_class(ingress).is_some_and(|class| class.contains(NGINX));
-        let is_for_nginx = has_nginx_class || annotations.has_any();
+        let is_for_traefik = super::traefik::is_for_traefik(ingress);
+        let is_for_nginx = has_nginx_class || (annotations.has_any() && !is_for_traefik);
         let passes_tls_through = annotations.flag("ssl-passthrough")?.unwrap_or(false);
         let template = template(&mut annotations, has_nginx_class.then_some(BODY_MAX))?;
         let checks = &template.protections;

@@ -46,6 +46,8 @@ oneof! { spec::PathRewrite => api::PathRewrite, kind: api::path_rewrite::Kind {
     Full(full), Prefix(prefix), Regex { pattern, replacement } in api::path_rewrite::Regex,
 } }
 message! { spec::Mirror => api::RequestMirror }
+message! { spec::Compression => api::Compression }
+enumeration! { spec::ContentEncoding => api::ContentEncoding { Zstd, Brotli, Gzip } }
 message! { spec::Cors => api::Cors }
 
 message! { spec::IngressTls => api::IngressTls }

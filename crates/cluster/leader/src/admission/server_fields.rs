@@ -99,11 +99,12 @@ structs! {
     Balance { client: sticky near near_zone; }
     BasicAuth { client: secret users realm user_header strips_authorization; }
     ClientValidation { client: ca allows_insecure_fallback; }
+    Compression { client: encodings default_encoding size_min types excluded_types; }
     Conditions { client: method headers query; }
     Cors { client: origins methods headers exposed_headers allows_credentials max_age; }
     Filters {
         client: fixed_response requires_https https_status has_legacy_get_statuses url_redirects redirect rewrite_host
-            rewrite_path forwards_prefix request_headers response_headers hsts mirrors cors;
+            rewrite_path forwards_prefix request_headers response_headers hsts mirrors compression cors;
     }
     FixedResponse { client: status reason; }
     ForwardAuth { client: url backend method sign_in request_headers response_headers relays_denial; }
@@ -151,7 +152,7 @@ enums! {
 }
 
 enums_without_fields! {
-    EndpointMode, Kind, ListenerProtocol, PodSecurityLevel, PortMode, Protocol, Scheme, UpstreamProtocol,
+    ContentEncoding, EndpointMode, Kind, ListenerProtocol, PodSecurityLevel, PortMode, Protocol, Scheme, UpstreamProtocol,
 }
 
 values! {

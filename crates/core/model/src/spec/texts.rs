@@ -127,6 +127,7 @@ structs! {
             updates_images_in_place limits_bind_replicas;
     }
     BlockIo { Other: weight device_weight device_read_bps device_write_bps device_read_iops device_write_iops; }
+    Compression { Other: encodings default_encoding size_min types excluded_types; }
     ConditionPattern { Other: kind status; }
     Conditions { Other: method headers query; }
     Constraint { Other: key op value; }
@@ -151,7 +152,7 @@ structs! {
     FailureRule { Other: effect container exit_codes is_inverted conditions; }
     Filters {
         Other: fixed_response requires_https https_status has_legacy_get_statuses url_redirects redirect rewrite_host
-            rewrite_path forwards_prefix request_headers response_headers hsts mirrors cors;
+            rewrite_path forwards_prefix request_headers response_headers hsts mirrors compression cors;
     }
     FixedResponse { Other: status reason; }
     GenericResource { Other: kind value; }
@@ -271,7 +272,8 @@ enums! {
 without_strings! {
     bool, u8, u16, u32, u64, i32, i64, NonZeroU8, IpAddr, Ipv4Addr, Ipv6Addr, ByteSize, DurationMs, MilliCpu, DataId,
     NodeId, ServiceId,
-    Amount, Balance, CanaryStep, Cidr, Concurrency, ConstraintOp, DataKind, DependencyCondition, DnsPolicy,
+    Amount, Balance, CanaryStep, Cidr, Concurrency, ConstraintOp, ContentEncoding, DataKind, DependencyCondition,
+    DnsPolicy,
     EndpointMode, Expansion, FailureAction, FailureEffect, HostPathType, IndexRange, Ipv4Net, JoinKind, LinkName,
     LogDriverKind, Mode, PolicyPorts, PortMode, Propagation, Protocol, PullPolicy, Rebalance, RegexScope,
     RestartCondition, Retention, RolloutLimits, ScaleTarget<ByteSize>, ScaleTarget<MilliCpu>, ScalingAlgorithm,

@@ -12,8 +12,8 @@ use super::field::{Field, collect};
 use crate::limits::{IDENTIFIER_BYTES_MAX, ITEMS_MAX, MESSAGE_BYTES_MAX, PATH_BYTES_MAX, RULES_MAX};
 use crate::resource::{GatewaySpec, Listener, ListenerProtocol, Resource, RouteSpec};
 use crate::spec::{
-    BACKEND_WEIGHT_MAX, BackendTls, BackendTrust, BasicAuth, Conditions, Cors, Filters, ForwardAuth, HeaderChanges,
-    HostPattern, INGRESS_RETRIES_MAX, IngressRule, IngressTls, PathPattern, PathRewrite, Protections,
+    BACKEND_WEIGHT_MAX, BackendTls, BackendTrust, BasicAuth, Compression, Conditions, Cors, Filters, ForwardAuth,
+    HeaderChanges, HostPattern, INGRESS_RETRIES_MAX, IngressRule, IngressTls, PathPattern, PathRewrite, Protections,
     REDIRECT_STATUSES, RegexScope, SecretRef, StickyCookie, SubjectAltName, ValueMatch, WeightedBackend, compile_regex,
 };
 use crate::{DurationMs, NAME_LENGTH_MAX, Name};
@@ -243,6 +243,9 @@ impl IngressRoutes {
             at.key("denominator").within(mirror.denominator, 1..=u32::MAX);
             at.key("numerator").at_most(mirror.numerator, mirror.denominator);
         });
+        if let Some(settings) = &filters.compression {
+            compression(at.key("compression"), settings);
+        }
         if let Some(settings) = &filters.cors {
             cors(at.key("cors"), settings);
         }
@@ -468,6 +471,32 @@ fn forward_auth(at: Field<'_>, forward: &ForwardAuth) {
         .list(&forward.response_headers, ENTRIES_MAX, |at, name| {
             changed_header(at, name)
         });
+}
+
+fn compression(at: Field<'_>, settings: &Compression) {
+    let encodings = &settings.encodings;
+    if encodings.is_empty() || (1..encodings.len()).any(|index| encodings[..index].contains(&encodings[index])) {
+        at.key("encodings")
+            .reject("must list one or more of zstd, br and gzip, each once");
+    }
+    if settings
+        .default_encoding
+        .is_some_and(|default| !encodings.contains(&default))
+    {
+        at.key("default_encoding").reject("must be one of the encodings");
+    }
+    at.key("size_min").size(settings.size_min);
+    for (key, types) in [("types", &settings.types), ("excluded_types", &settings.excluded_types)] {
+        at.key(key).list(types, ENTRIES_MAX, |at, pattern| {
+            url_part(at, pattern);
+            let literal = pattern.strip_prefix('*').or_else(|| pattern.strip_suffix('*'));
+            if !pattern.contains(['/', '*']) || literal.unwrap_or(pattern).contains(['*', ';', ',']) {
+                at.reject(format_args!(
+                    "invalid media type '{pattern}': expected a form such as text/html, text/*, *+json or *"
+                ));
+            }
+        });
+    }
 }
 
 fn cors(at: Field<'_>, cors: &Cors) {

@@ -6,6 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::backend::{HeaderChanges, Mirror};
+use super::compression::Compression;
 use super::expression::{Expression, RegexError, RegexScope, compile_regex};
 use super::pattern::PathPattern;
 use super::work::{Meter, WorkError};
@@ -58,6 +59,9 @@ pub struct Filters {
     /// The backends that get copies of the changed request.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub mirrors: Vec<Mirror>,
+    /// If set, the responses of backends are compressed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub compression: Option<Compression>,
     /// If set, the ingress answers preflight requests and adds the CORS headers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cors: Option<Cors>,

@@ -3,6 +3,7 @@
 //! `x-gantry`, Ingresses and the Gateway API all translate to [`IngressRule`]. See `docs/design/ingress.md`.
 
 mod backend;
+mod compression;
 mod expression;
 mod filter;
 mod matcher;
@@ -20,6 +21,7 @@ pub use backend::{
     BACKEND_WEIGHT_MAX, BackendRef, BackendTls, BackendTrust, HeaderChanges, Mirror, ResolvedBackend, SubjectAltName,
     UpstreamProtocol, WeightedBackend,
 };
+pub use compression::{Compression, ContentEncoding, UnknownEncoding};
 pub use expression::{Expression, RegexError, RegexScope, compile_regex};
 pub use filter::{Cors, Filters, FixedResponse, PathRewrite, REDIRECT_STATUSES, Redirect, Scheme, UrlRedirect};
 pub use matcher::{Conditions, HttpRequest, Matcher, Mismatch, PlainRequest, Precedence, RuleSource, ValueMatch};

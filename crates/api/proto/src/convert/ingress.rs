@@ -8,7 +8,7 @@ use crate::api;
 message! { spec::IngressRule => api::IngressRule {
     host,
     path = spec::PathPattern::all(),
-    conditions, is_stream, backends, protections, filters, tls, sticky,
+    conditions, is_stream, backends, protections, filters, conventions, tls, sticky,
     timeout as timeout_ms = spec::INGRESS_TIMEOUT,
     request_timeout as request_timeout_ms,
     backend_timeout as backend_timeout_ms,
@@ -16,6 +16,7 @@ message! { spec::IngressRule => api::IngressRule {
     body_max as body_max_bytes,
 } }
 message! { spec::Conditions => api::MatchConditions }
+message! { spec::ProxyConventions => api::ProxyConventions }
 message! { spec::ValueMatch => api::ValueMatch }
 message! { spec::StickyCookie => api::StickyCookie }
 

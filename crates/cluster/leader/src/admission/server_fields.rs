@@ -114,7 +114,7 @@ structs! {
     GenericType { client: group kind; }
     HeaderChanges { client: remove set add; }
     IngressRule {
-        client: host path conditions is_stream backends protections filters tls sticky timeout request_timeout
+        client: host path conditions is_stream backends protections filters conventions tls sticky timeout request_timeout
             backend_timeout retries body_max;
     }
     IngressTls { client: secret key acme; }
@@ -126,6 +126,10 @@ structs! {
     PortMapping { client: name protocol port target target_name; }
     PortSpec { client: target published published_last protocol mode host_ip interface name; }
     Protections { client: deny allow rate_limits rate_limit_status basic forward; }
+    ProxyConventions {
+        client: keeps_raw_path sets_request_id sets_scheme_headers omits_forwarded has_strict_header_names
+            hides_server_headers;
+    }
     RateLimit { client: requests period burst exempt; }
     Redirect { client: scheme host port path status; }
     RoleBindingSpec { client: role subjects; }

@@ -72,9 +72,9 @@ pub use ingress::{
     Conditions, ContentEncoding, Cors, Expression, Filters, FixedResponse, ForwardAuth, HOST_LENGTH_MAX, HeaderChanges,
     HostPattern, HttpRequest, INGRESS_RETRIES, INGRESS_RETRIES_MAX, INGRESS_TIMEOUT, IngressRule, IngressTls, Matcher,
     Meter, Mirror, Mismatch, PathPattern, PathRewrite, PatternError, PlainRequest, Precedence, Protections,
-    REDIRECT_STATUSES, REQUEST_STEPS_MAX, RateLimit, Redirect, RegexError, RegexScope, ResolvedBackend, RuleSource,
-    Scheme, SecretRef, StepBudget, StickyCookie, SubjectAltName, UnknownEncoding, UpstreamProtocol, UrlRedirect,
-    ValueMatch, WeightedBackend, WorkError, compile_regex,
+    ProxyConventions, REDIRECT_STATUSES, REQUEST_STEPS_MAX, RateLimit, Redirect, RegexError, RegexScope,
+    ResolvedBackend, RuleSource, Scheme, SecretRef, StepBudget, StickyCookie, SubjectAltName, UnknownEncoding,
+    UpstreamProtocol, UrlRedirect, ValueMatch, WeightedBackend, WorkError, compile_regex,
 };
 pub use job::{
     CONDITION_DISRUPTED, ConditionPattern, FailureEffect, FailureRule, IndexRange, JobSpec, OneOff, SuccessRule,

@@ -162,7 +162,7 @@ structs! {
     ImageMount { Other: image image_digest target subpath; }
     ImagePullSpec { Other: images secrets pending; }
     IngressRule {
-        Other: host path conditions is_stream backends protections filters tls sticky timeout request_timeout
+        Other: host path conditions is_stream backends protections filters conventions tls sticky timeout request_timeout
             backend_timeout retries body_max;
     }
     IngressTls { Other: secret key acme; }
@@ -271,7 +271,7 @@ enums! {
 
 without_strings! {
     bool, u8, u16, u32, u64, i32, i64, NonZeroU8, IpAddr, Ipv4Addr, Ipv6Addr, ByteSize, DurationMs, MilliCpu, DataId,
-    NodeId, ServiceId,
+    NodeId, ServiceId, ProxyConventions,
     Amount, Balance, CanaryStep, Cidr, Concurrency, ConstraintOp, ContentEncoding, DataKind, DependencyCondition,
     DnsPolicy,
     EndpointMode, Expansion, FailureAction, FailureEffect, HostPathType, IndexRange, Ipv4Net, JoinKind, LinkName,

@@ -384,6 +384,7 @@ impl<'a> Finder<'a> {
             filters: _,
             tls: _,
             // These affect only requests for the host and path.
+            conventions: _,
             sticky: _,
             timeout: _,
             request_timeout: _,

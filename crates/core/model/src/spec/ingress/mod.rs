@@ -4,6 +4,7 @@
 
 mod backend;
 mod compression;
+mod conventions;
 mod expression;
 mod filter;
 mod matcher;
@@ -22,6 +23,7 @@ pub use backend::{
     UpstreamProtocol, WeightedBackend,
 };
 pub use compression::{Compression, ContentEncoding, UnknownEncoding};
+pub use conventions::ProxyConventions;
 pub use expression::{Expression, RegexError, RegexScope, compile_regex};
 pub use filter::{Cors, Filters, FixedResponse, PathRewrite, REDIRECT_STATUSES, Redirect, Scheme, UrlRedirect};
 pub use matcher::{Conditions, HttpRequest, Matcher, Mismatch, PlainRequest, Precedence, RuleSource, ValueMatch};
@@ -66,6 +68,9 @@ pub struct IngressRule {
     /// How requests and responses are changed.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub filters: BoxedOrDefault<Filters>,
+    /// How requests and responses are spelled.
+    #[serde(default, skip_serializing_if = "crate::boxed_or_default::is_default")]
+    pub conventions: ProxyConventions,
     /// If set, the rule is also served by the default HTTPS listener, with this certificate. A gateway's listeners have their own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<IngressTls>,
@@ -134,6 +139,7 @@ impl IngressRule {
             backends: port.map_or_else(Vec::new, |port| vec![BackendRef::own(port).into()]),
             protections: BoxedOrDefault::default(),
             filters: BoxedOrDefault::default(),
+            conventions: ProxyConventions::default(),
             tls: None,
             sticky: None,
             timeout: INGRESS_TIMEOUT,

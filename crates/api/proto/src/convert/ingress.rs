@@ -10,6 +10,8 @@ message! { spec::IngressRule => api::IngressRule {
     path = spec::PathPattern::all(),
     conditions, is_stream, backends, protections, filters, conventions, tls, sticky,
     timeout as timeout_ms = spec::INGRESS_TIMEOUT,
+    hash_by, transport,
+    body_buffer as body_buffer_bytes,
     request_timeout as request_timeout_ms,
     backend_timeout as backend_timeout_ms,
     retries = spec::INGRESS_RETRIES,
@@ -19,6 +21,12 @@ message! { spec::Conditions => api::MatchConditions }
 message! { spec::ProxyConventions => api::ProxyConventions }
 message! { spec::ValueMatch => api::ValueMatch }
 message! { spec::StickyCookie => api::StickyCookie }
+message! { spec::CookieAttributes => api::CookieAttributes }
+enumeration! { spec::SameSite => api::SameSite { Lax, Strict, None, Omitted } default Lax }
+oneof! { spec::HashSource => api::HashSource, kind: api::hash_source::Kind {
+    Header(header), Cookie(cookie), Query(query), Client, Host, Path, QueryString,
+} }
+message! { spec::BackendTransport => api::BackendTransport }
 
 message! { spec::WeightedBackend => api::WeightedBackend {
     target, weight = 1, protocol, tls, request_headers, response_headers,

@@ -95,12 +95,14 @@ structs! {
     Acme { client: directory email dns; }
     AcmeDns { client: secret domain; }
     Attachment { client: namespace gateway listener; }
+    BackendTransport { client: connect_timeout send_timeout idle_timeout retry_statuses retry_timeout; }
     BackendTls { client: server_name trust subject_alt_names client_certificate; }
     Balance { client: sticky near near_zone; }
     BasicAuth { client: secret users realm user_header strips_authorization; }
     ClientValidation { client: ca allows_insecure_fallback; }
     Compression { client: encodings default_encoding size_min types excluded_types; }
     Conditions { client: method headers query; }
+    CookieAttributes { client: domain same_site is_secure allows_scripts is_partitioned; }
     Cors { client: origins methods headers exposed_headers allows_credentials max_age; }
     Filters {
         client: fixed_response requires_https https_status has_legacy_get_statuses url_redirects redirect rewrite_host
@@ -115,7 +117,7 @@ structs! {
     HeaderChanges { client: remove set add; }
     IngressRule {
         client: host path conditions is_stream backends protections filters conventions tls sticky timeout request_timeout
-            backend_timeout retries body_max;
+            backend_timeout retries body_max hash_by body_buffer transport;
     }
     IngressTls { client: secret key acme; }
     Isolation { client: nodes hosts ports allowed_addresses allowed_namespaces; }
@@ -135,7 +137,7 @@ structs! {
     RoleBindingSpec { client: role subjects; }
     RoleSpec { client: rules aggregates; }
     Rule { client: api_groups resources verbs resource_names non_resource_urls; }
-    StickyCookie { client: name path max_age; }
+    StickyCookie { client: name path max_age attributes; }
     TrafficPolicy {
         client: affinity_timeout is_internal_local is_external_local health_check_port external_addresses
             wants_floating_address requested_floating_address restricted_ports allowed_clients has_other_proxy;
@@ -148,6 +150,7 @@ structs! {
 
 enums! {
     BackendTrust { System, Pem(certificates), Secret(secret), Unverified, }
+    HashSource { Header(name), Cookie(name), Query(name), Client, Host, Path, QueryString, }
     OwnerKind { Service, Node, Resource(kind), Generic(generic_type), }
     PathRewrite { Full(path), Prefix(prefix), Regex { pattern replacement }, }
     RoleRef { Role(name), ClusterRole(name), }
@@ -156,7 +159,7 @@ enums! {
 }
 
 enums_without_fields! {
-    ContentEncoding, EndpointMode, Kind, ListenerProtocol, PodSecurityLevel, PortMode, Protocol, Scheme, UpstreamProtocol,
+    ContentEncoding, EndpointMode, Kind, ListenerProtocol, PodSecurityLevel, PortMode, Protocol, Scheme, SameSite, UpstreamProtocol,
 }
 
 values! {

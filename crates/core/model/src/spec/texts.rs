@@ -120,6 +120,7 @@ structs! {
             scale_down_after schedule behavior;
     }
     BackendRef { Other: namespace frontend port resolved; }
+    BackendTransport { Other: connect_timeout send_timeout idle_timeout retry_statuses retry_timeout; }
     BackendTls { Other: server_name trust subject_alt_names client_certificate; }
     Behavior {
         Other: semantics unique_slots constraints_only_at_placement replaces_rejected_replicas containers_share_users
@@ -137,6 +138,7 @@ structs! {
             restart_condition ports probes hooks termination_message shared_mounts joins;
     }
     ContainerPort { Other: name port protocol; }
+    CookieAttributes { Other: domain same_site is_secure allows_scripts is_partitioned; }
     Cors { Other: origins methods headers exposed_headers allows_credentials max_age; }
     CronSpec {
         Other: schedule time_zone concurrency starting_deadline history_succeeded history_failed suspend catches_up
@@ -163,7 +165,7 @@ structs! {
     ImagePullSpec { Other: images secrets pending; }
     IngressRule {
         Other: host path conditions is_stream backends protections filters conventions tls sticky timeout request_timeout
-            backend_timeout retries body_max;
+            backend_timeout retries body_max hash_by body_buffer transport;
     }
     IngressTls { Other: secret key acme; }
     JobSpec {
@@ -215,7 +217,7 @@ structs! {
     SharedBudget { Other: name selector min_available max_unavailable; }
     SharedMount { Other: volume target read_only subpath; }
     SharedVolume { Other: name memory size projection csi_driver; }
-    StickyCookie { Other: name path max_age; }
+    StickyCookie { Other: name path max_age attributes; }
     SuccessRule { Other: indexes count; }
     TerminationMessage { Other: path falls_back_to_log; }
     TokenProjection { Other: audience lifetime; }
@@ -245,6 +247,7 @@ enums! {
     FileSource {
         AllKeys(Other: source), Key { Other: source key; }, Field(Other: field), Token(Other: token), CaCertificate,
     }
+    HashSource { Header(Other: name), Cookie(Other: name), Query(Other: name), Client, Host, Path, QueryString, }
     Hook { Exec(Other: exec), Http(Other: request), Fail(Other: reason), Sleep(Other: duration), }
     HostPattern { Exact(Other: host), Wildcard(Other: domain), Suffix(Other: domain), Any, }
     JoinSource { Container(Other: name), Service { Other: service container; }, Standalone(Other: name), }
@@ -278,7 +281,7 @@ without_strings! {
     LogDriverKind, Mode, PolicyPorts, PortMode, Propagation, Protocol, PullPolicy, Rebalance, RegexScope,
     RestartCondition, Retention, RolloutLimits, ScaleTarget<ByteSize>, ScaleTarget<MilliCpu>, ScalingAlgorithm,
     ScalingPolicy, Scheme, Semantics, ServiceAffinityRule, ServiceLinks, StandbyPolicy, Stateful, Strategy, SwapLimit,
-    TaintEffect, Ulimit, UpdateOrder, UpstreamProtocol, UserNamespace, VolumeRule, WritableLayer,
+    TaintEffect, Ulimit, UpdateOrder, SameSite, UpstreamProtocol, UserNamespace, VolumeRule, WritableLayer,
 }
 
 impl Classified for String {

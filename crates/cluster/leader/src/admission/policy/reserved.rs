@@ -386,6 +386,9 @@ impl<'a> Finder<'a> {
             // These affect only requests for the host and path.
             conventions: _,
             sticky: _,
+            hash_by: _,
+            body_buffer: _,
+            transport: _,
             timeout: _,
             request_timeout: _,
             backend_timeout: _,

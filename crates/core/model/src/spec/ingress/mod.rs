@@ -2,6 +2,7 @@
 //!
 //! `x-gantry`, Ingresses and the Gateway API all translate to [`IngressRule`]. See `docs/design/ingress.md`.
 
+mod affinity;
 mod backend;
 mod compression;
 mod conventions;
@@ -11,6 +12,7 @@ mod matcher;
 mod pattern;
 mod protection;
 mod tls;
+mod transport;
 mod work;
 
 use std::cmp::Reverse;
@@ -18,6 +20,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use affinity::{CookieAttributes, HashSource, SameSite, StickyCookie};
 pub use backend::{
     BACKEND_WEIGHT_MAX, BackendRef, BackendTls, BackendTrust, HeaderChanges, Mirror, ResolvedBackend, SubjectAltName,
     UpstreamProtocol, WeightedBackend,
@@ -30,6 +33,7 @@ pub use matcher::{Conditions, HttpRequest, Matcher, Mismatch, PlainRequest, Prec
 pub use pattern::{HOST_LENGTH_MAX, HostPattern, PathPattern, PatternError};
 pub use protection::{BasicAuth, ForwardAuth, Protections, RateLimit};
 pub use tls::{ACME_DIRECTORY, Acme, AcmeDns, IngressTls, SecretRef};
+pub use transport::{BACKEND_IDLE_TIMEOUT_MAX, BODY_BUFFER_MEMORY, BackendTransport};
 pub use work::{Meter, REQUEST_STEPS_MAX, StepBudget, WorkError};
 
 use crate::{BoxedOrDefault, ByteSize, DurationMs, Name};
@@ -77,6 +81,17 @@ pub struct IngressRule {
     /// The cookie that keeps a client on one replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sticky: Option<StickyCookie>,
+    /// Requests that agree in these parts go to the same replica, through any node. A sticky cookie comes first, and a request that has
+    /// none of the parts is balanced as usual.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hash_by: Vec<HashSource>,
+    /// If set, a request body is received completely before a replica is chosen. At most this much stays in memory, and a larger body
+    /// goes to disk. gRPC calls and upgrades are never buffered.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub body_buffer: Option<ByteSize>,
+    /// The settings for the connections to the backends.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub transport: BoxedOrDefault<BackendTransport>,
     /// Timeout for the start of a response; zero for none.
     #[serde(default = "timeout_default")]
     pub timeout: DurationMs,
@@ -92,31 +107,6 @@ pub struct IngressRule {
     /// Maximum request body size; unlimited when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub body_max: Option<ByteSize>,
-}
-
-/// The cookie of session affinity.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct StickyCookie {
-    /// Its name.
-    pub name: String,
-    /// Its path, instead of the [directory](PathPattern::directory) of the rule's.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub path: Option<String>,
-    /// Its lifetime; the browser's session when absent.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub max_age: Option<DurationMs>,
-}
-
-impl StickyCookie {
-    /// Returns a session cookie for the rule's path.
-    pub fn named(name: impl Into<String>) -> Self {
-        Self {
-            name: name.into(),
-            path: None,
-            max_age: None,
-        }
-    }
 }
 
 const fn timeout_default() -> DurationMs {
@@ -142,6 +132,9 @@ impl IngressRule {
             conventions: ProxyConventions::default(),
             tls: None,
             sticky: None,
+            hash_by: Vec::new(),
+            body_buffer: None,
+            transport: BoxedOrDefault::default(),
             timeout: INGRESS_TIMEOUT,
             request_timeout: None,
             backend_timeout: None,

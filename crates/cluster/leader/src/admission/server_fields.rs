@@ -106,6 +106,7 @@ structs! {
     Cors { client: origins methods headers exposed_headers allows_credentials max_age; }
     Filters {
         client: fixed_response requires_https https_status has_legacy_get_statuses url_redirects redirect rewrite_host
+            prefers_https wants_default_certificate
             rewrite_path forwards_prefix request_headers response_headers hsts mirrors compression cors;
     }
     FixedResponse { client: status reason; }

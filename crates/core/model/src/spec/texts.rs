@@ -154,6 +154,7 @@ structs! {
     FailureRule { Other: effect container exit_codes is_inverted conditions; }
     Filters {
         Other: fixed_response requires_https https_status has_legacy_get_statuses url_redirects redirect rewrite_host
+            prefers_https wants_default_certificate
             rewrite_path forwards_prefix request_headers response_headers hsts mirrors compression cors;
     }
     FixedResponse { Other: status reason; }

@@ -26,6 +26,12 @@ pub struct Filters {
     /// Whether a request without TLS is redirected to the same URL over HTTPS.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub requires_https: bool,
+    /// Like `requires_https`, but only while a rule of the same namespace asks for a certificate for the request's host.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub prefers_https: bool,
+    /// Whether a rule without `tls` asks for the cluster's default certificate. It is reported as failed if its host gets none.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub wants_default_certificate: bool,
     /// The status of that redirect, instead of 308. One of [`REDIRECT_STATUSES`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub https_status: Option<u16>,

@@ -54,6 +54,7 @@ message! { spec::UrlRedirect => api::UrlRedirect }
 oneof! { spec::PathRewrite => api::PathRewrite, kind: api::path_rewrite::Kind {
     Full(full), Prefix(prefix), Regex { pattern, replacement } in api::path_rewrite::Regex,
 } }
+message! { spec::ErrorPage => api::ErrorPage }
 message! { spec::Mirror => api::RequestMirror }
 message! { spec::Compression => api::Compression }
 enumeration! { spec::ContentEncoding => api::ContentEncoding { Zstd, Brotli, Gzip } }

@@ -104,10 +104,12 @@ structs! {
     Conditions { client: method headers query; }
     CookieAttributes { client: domain same_site is_secure allows_scripts is_partitioned; }
     Cors { client: origins methods headers exposed_headers allows_credentials max_age; }
+    ErrorPage { client: statuses html backend path status relays_status; }
     Filters {
         client: fixed_response requires_https https_status has_legacy_get_statuses url_redirects redirect rewrite_host
             prefers_https wants_default_certificate
-            rewrite_path forwards_prefix request_headers response_headers hsts mirrors compression cors;
+            rewrite_path forwards_prefix request_headers response_headers hsts mirrors
+            fallback error_pages compression cors;
     }
     FixedResponse { client: status reason; }
     ForwardAuth { client: url backend method sign_in request_headers response_headers relays_denial; }

@@ -70,12 +70,12 @@ pub use image_pull::{ImagePullSpec, PullOptions, PullPolicy};
 pub use ingress::{
     ACME_DIRECTORY, Acme, AcmeDns, BACKEND_IDLE_TIMEOUT_MAX, BACKEND_WEIGHT_MAX, BODY_BUFFER_MEMORY, BackendRef,
     BackendTls, BackendTransport, BackendTrust, BasicAuth, Compression, Conditions, ContentEncoding, CookieAttributes,
-    Cors, Expression, Filters, FixedResponse, ForwardAuth, HOST_LENGTH_MAX, HashSource, HeaderChanges, HostPattern,
-    HttpRequest, INGRESS_RETRIES, INGRESS_RETRIES_MAX, INGRESS_TIMEOUT, IngressRule, IngressTls, Matcher, Meter,
-    Mirror, Mismatch, PathPattern, PathRewrite, PatternError, PlainRequest, Precedence, Protections, ProxyConventions,
-    REDIRECT_STATUSES, REQUEST_STEPS_MAX, RateLimit, Redirect, RegexError, RegexScope, ResolvedBackend, RuleSource,
-    SameSite, Scheme, SecretRef, StepBudget, StickyCookie, SubjectAltName, UnknownEncoding, UpstreamProtocol,
-    UrlRedirect, ValueMatch, WeightedBackend, WorkError, compile_regex,
+    Cors, ErrorPage, Expression, Filters, FixedResponse, ForwardAuth, HOST_LENGTH_MAX, HashSource, HeaderChanges,
+    HostPattern, HttpRequest, INGRESS_RETRIES, INGRESS_RETRIES_MAX, INGRESS_TIMEOUT, IngressRule, IngressTls, Matcher,
+    Meter, Mirror, Mismatch, PAGE_BYTES_MAX, PathPattern, PathRewrite, PatternError, PlainRequest, Precedence,
+    Protections, ProxyConventions, REDIRECT_STATUSES, REQUEST_STEPS_MAX, RateLimit, Redirect, RegexError, RegexScope,
+    ResolvedBackend, RuleSource, SameSite, Scheme, SecretRef, StepBudget, StickyCookie, SubjectAltName,
+    UnknownEncoding, UpstreamProtocol, UrlRedirect, ValueMatch, WeightedBackend, WorkError, compile_regex,
 };
 pub use job::{
     CONDITION_DISRUPTED, ConditionPattern, FailureEffect, FailureRule, IndexRange, JobSpec, OneOff, SuccessRule,

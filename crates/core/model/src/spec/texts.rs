@@ -93,6 +93,7 @@ structs! {
             shm_size writable_layer writable_layer_limit oom_score_adj domainname devices cdi_devices
             device_cgroup_rules pid ipc uts cgroup userns seccomp_profile apparmor_profile system_paths_unconfined log;
     }
+    ErrorPage { Hidden: html path; Other: statuses backend status relays_status; }
     ExecHook { Hidden: command environment; Other: user privileged working_dir; }
     ForwardAuth { Hidden: url sign_in; Other: backend method request_headers response_headers relays_denial; }
     HeaderChanges { Hidden: set add; Other: remove; }
@@ -155,7 +156,8 @@ structs! {
     Filters {
         Other: fixed_response requires_https https_status has_legacy_get_statuses url_redirects redirect rewrite_host
             prefers_https wants_default_certificate
-            rewrite_path forwards_prefix request_headers response_headers hsts mirrors compression cors;
+            rewrite_path forwards_prefix request_headers response_headers hsts mirrors
+            fallback error_pages compression cors;
     }
     FixedResponse { Other: status reason; }
     GenericResource { Other: kind value; }

@@ -5,9 +5,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::backend::{HeaderChanges, Mirror};
+use super::backend::{HeaderChanges, Mirror, WeightedBackend};
 use super::compression::Compression;
 use super::expression::{Expression, RegexError, RegexScope, compile_regex};
+use super::page::ErrorPage;
 use super::pattern::PathPattern;
 use super::work::{Meter, WorkError};
 use crate::DurationMs;
@@ -65,6 +66,12 @@ pub struct Filters {
     /// The backends that get copies of the changed request.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub mirrors: Vec<Mirror>,
+    /// The backend that gets the requests of another while that does not exist, or has no replica and does not sleep.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fallback: Option<WeightedBackend>,
+    /// The first of these with the status of a response replaces that response.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub error_pages: Vec<ErrorPage>,
     /// If set, the responses of backends are compressed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub compression: Option<Compression>,
@@ -76,6 +83,20 @@ pub struct Filters {
 static_default!(Filters);
 
 impl Filters {
+    /// Iterates over the mirrors, the fallback and the backends of the error pages.
+    pub fn backends(&self) -> impl Iterator<Item = &WeightedBackend> {
+        let mirrors = self.mirrors.iter().map(|mirror| &mirror.backend);
+        let pages = self.error_pages.iter().filter_map(|page| page.backend.as_ref());
+        mirrors.chain(&self.fallback).chain(pages)
+    }
+
+    /// Like [`Self::backends`], for resolving them.
+    pub fn backends_mut(&mut self) -> impl Iterator<Item = &mut WeightedBackend> {
+        let mirrors = self.mirrors.iter_mut().map(|mirror| &mut mirror.backend);
+        let pages = self.error_pages.iter_mut().filter_map(|page| page.backend.as_mut());
+        mirrors.chain(&mut self.fallback).chain(pages)
+    }
+
     /// Returns the status of the redirect to HTTPS for a request with this method.
     #[must_use]
     pub fn https_status_for(&self, method: &str) -> u16 {

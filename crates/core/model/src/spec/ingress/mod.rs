@@ -9,6 +9,7 @@ mod conventions;
 mod expression;
 mod filter;
 mod matcher;
+mod page;
 mod pattern;
 mod protection;
 mod tls;
@@ -30,6 +31,7 @@ pub use conventions::ProxyConventions;
 pub use expression::{Expression, RegexError, RegexScope, compile_regex};
 pub use filter::{Cors, Filters, FixedResponse, PathRewrite, REDIRECT_STATUSES, Redirect, Scheme, UrlRedirect};
 pub use matcher::{Conditions, HttpRequest, Matcher, Mismatch, PlainRequest, Precedence, RuleSource, ValueMatch};
+pub use page::{ErrorPage, PAGE_BYTES_MAX};
 pub use pattern::{HOST_LENGTH_MAX, HostPattern, PathPattern, PatternError};
 pub use protection::{BasicAuth, ForwardAuth, Protections, RateLimit};
 pub use tls::{ACME_DIRECTORY, Acme, AcmeDns, IngressTls, SecretRef};
@@ -271,10 +273,10 @@ impl IngressRule {
         parts.join(", ")
     }
 
-    /// Iterates over the references of the backends, the mirrors and the authentication service.
+    /// Iterates over the references of the backends, the filters and the authentication service.
     pub fn backend_refs(&self) -> impl Iterator<Item = &BackendRef> {
-        let mirrors = self.filters.mirrors.iter().map(|mirror| &mirror.backend);
-        let backends = self.backends.iter().chain(mirrors);
+        let of_filters = self.filters.backends();
+        let backends = self.backends.iter().chain(of_filters);
         let authentication = self.protections.forward.iter().flat_map(|forward| &forward.backend);
         backends.chain(authentication).flat_map(|backend| &backend.target)
     }
@@ -282,18 +284,18 @@ impl IngressRule {
     /// Like [`Self::backend_refs`], for resolving them.
     pub fn backend_refs_mut(&mut self) -> impl Iterator<Item = &mut BackendRef> {
         let filters = self.filters.as_set_mut().into_iter();
-        let mirrors = filters.flat_map(|filters| filters.mirrors.iter_mut().map(|mirror| &mut mirror.backend));
+        let of_filters = filters.flat_map(Filters::backends_mut);
         let forward = self.protections.as_set_mut().and_then(|set| set.forward.as_mut());
         let authentication = forward.and_then(|forward| forward.backend.as_mut());
-        let backends = self.backends.iter_mut().chain(mirrors).chain(authentication);
+        let backends = self.backends.iter_mut().chain(of_filters).chain(authentication);
         backends.filter_map(|backend| backend.target.as_mut())
     }
 
     /// Iterates over the secrets that the ingress needs for the rule: certificates, keys and passwords.
     pub fn secrets(&self) -> impl Iterator<Item = &SecretRef> {
-        let mirrors = self.filters.mirrors.iter().map(|mirror| &mirror.backend);
+        let of_filters = self.filters.backends();
         let authentication = self.protections.forward.iter().flat_map(|forward| &forward.backend);
-        let backends = self.backends.iter().chain(mirrors).chain(authentication);
+        let backends = self.backends.iter().chain(of_filters).chain(authentication);
         let of_backends = backends.flat_map(|backend| &backend.tls).flat_map(|tls| tls.secrets());
         let passwords = self.protections.basic.iter().flat_map(|basic| &basic.secret);
         let certificate = self.tls.iter().flat_map(IngressTls::secrets);
@@ -303,13 +305,13 @@ impl IngressRule {
     /// Like [`Self::secrets`], for resolving their ids.
     pub fn secrets_mut(&mut self) -> impl Iterator<Item = &mut SecretRef> {
         let filters = self.filters.as_set_mut().into_iter();
-        let mirrors = filters.flat_map(|filters| filters.mirrors.iter_mut().map(|mirror| &mut mirror.backend));
+        let of_filters = filters.flat_map(Filters::backends_mut);
         let (basic, forward) = match self.protections.as_set_mut() {
             Some(set) => (set.basic.as_mut(), set.forward.as_mut()),
             None => (None, None),
         };
         let authentication = forward.and_then(|forward| forward.backend.as_mut());
-        let backends = self.backends.iter_mut().chain(mirrors).chain(authentication);
+        let backends = self.backends.iter_mut().chain(of_filters).chain(authentication);
         let of_backends = backends.filter_map(|backend| backend.tls.as_deref_mut());
         let certificate = self.tls.iter_mut().flat_map(IngressTls::secrets_mut);
         certificate

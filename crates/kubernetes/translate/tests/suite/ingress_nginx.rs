@@ -332,3 +332,28 @@ fn a_canary_joins_the_main_ingress_and_keeps_its_protections() {
     cluster.delete("Ingress/next");
     assert_eq!(outcome(&cluster, "shop.test/", &[("x-beta", "always")]), "web:80*1 /");
 }
+
+#[test]
+fn only_harmless_annotations_of_controllers_are_ignored() {
+    let mut cluster = with("Prefix /", &[("ssl-redirect", "true")]);
+    for (key, value, is_accepted) in [
+        ("nginx.ingress.kubernetes.io/invented-tomorrow", "1", false),
+        ("nginx.ingress.kubernetes.io/enable-modsecurity", "false", true),
+        ("nginx.ingress.kubernetes.io/cors-max-age", "1", true),
+        ("ingress.kubernetes.io/force-ssl-redirect", "true", false),
+        ("ingress.kubernetes.io/ssl-redirect", "true", true),
+        ("alb.ingress.kubernetes.io/scheme", "internal", false),
+        ("alb.ingress.kubernetes.io/scheme", "internet-facing", true),
+        ("kubernetes.io/ingress.allow-http", "false", false),
+        ("konghq.com/plugins", "keys", false),
+        ("ingress.pomerium.io/policy", "[]", false),
+        ("cert-manager.io/issuer", "ca", true),
+    ] {
+        let patch = json!({"metadata": {"annotations": {key: value}}});
+        let result = cluster.try_apply("Ingress/web", &patch.to_string());
+        match is_accepted {
+            true => assert_eq!(result, Ok(()), "{key}"),
+            false => assert_refused(result, 422, key),
+        }
+    }
+}

@@ -1,6 +1,6 @@
 //! Reads the annotations of ingress-nginx, and reports those of any controller that are left.
 //!
-//! **Invariant:** an annotation that may restrict access is carried out, or the Ingress is refused.
+//! **Invariant:** a controller's annotation is carried out or known to be harmless, or the Ingress is refused.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -11,34 +11,9 @@ use gantry_model::spec::SecretRef;
 use gantry_model::{Name, NameError};
 use serde_json::Value;
 
+use super::unread;
+
 pub(super) const PREFIX: &str = "nginx.ingress.kubernetes.io/";
-
-/// The ends of the domains of controllers' annotations.
-const CONTROLLERS: [&str; 4] = ["ingress.kubernetes.io", "nginx.org", "nginx.com", "haproxy.org"];
-
-/// Parts of the names of annotations that may restrict access.
-const RESTRICTIONS: [&str; 20] = [
-    "auth",
-    "whitelist",
-    "allowlist",
-    "allow-list",
-    "denylist",
-    "deny-list",
-    "blacklist",
-    "middlewares",
-    "snippet",
-    "modsecurity",
-    "owasp",
-    "waf",
-    "app-protect",
-    "jwt",
-    "inbound-cidrs",
-    "limit-connections",
-    "limit-req",
-    "limit-rp",
-    "rate-limit",
-    "tls.options",
-];
 
 /// The annotations of an Ingress that have not been read yet.
 pub(super) struct Annotations<'a> {
@@ -128,30 +103,18 @@ impl<'a> Annotations<'a> {
             .push(format!("{}: {text}", path(&format!("{PREFIX}{name}"))));
     }
 
-    /// Returns the warnings, with one for each unread annotation of a controller. Fails if one of those may restrict access.
+    /// Returns the warnings, with one for each unread annotation of a controller. Fails unless those are harmless.
     pub(super) fn finish(mut self) -> Result<Vec<String>, FieldError> {
         for (key, value) in self.unread {
-            let (domain, name) = key.split_once('/').unwrap_or_default();
-            if !CONTROLLERS.iter().any(|controller| domain.ends_with(controller)) {
-                continue;
+            // Charts repeat an annotation under the former prefix of ingress-nginx.
+            let current = format!("nginx.{key}");
+            let is_repeated = current.starts_with(PREFIX) && self.ingress["metadata"]["annotations"][&current] == value;
+            if !is_repeated {
+                self.warnings.extend(unread::check(key, value)?);
             }
-            if may_restrict(name, value) {
-                return Err(FieldError::forbidden(
-                    path(key),
-                    "may restrict access, and the built-in ingress would not enforce it: remove it, or use the class of another controller",
-                ));
-            }
-            self.warnings
-                .push(format!("{}: has no effect on the built-in ingress", path(key)));
         }
         Ok(self.warnings)
     }
-}
-
-/// Returns whether an annotation, named without its domain, may restrict access.
-pub(super) fn may_restrict(name: &str, value: &str) -> bool {
-    let is_off = name.starts_with("enable-") && boolean(value) == Some(false);
-    !is_off && RESTRICTIONS.iter().any(|restriction| name.contains(restriction))
 }
 
 fn path(key: &str) -> String {

@@ -8,7 +8,8 @@ use gantry_model::spec::{BACKEND_WEIGHT_MAX, IngressRule, RegexScope, ValueMatch
 use gantry_state::State;
 use serde_json::Value;
 
-use super::annotations::{Annotations, PREFIX, boolean, may_restrict};
+use super::annotations::{Annotations, PREFIX, boolean};
+use super::unread;
 use crate::document;
 
 const KEY: &str = "nginx.ingress.kubernetes.io/canary";
@@ -75,10 +76,13 @@ pub(super) fn check(state: &State, ingress: &Value) -> Result<Vec<String>, Field
     }
     for (key, value) in ingress.string_map("metadata.annotations") {
         let is_inherited = mains.iter().any(|main| main["metadata"]["annotations"][&key] == value);
+        if !key.starts_with(PREFIX) && !is_inherited && !mains.is_empty() {
+            warnings.extend(unread::check(&key, &value)?);
+        }
         if key.starts_with(PREFIX) && !key.starts_with(KEY) && !is_inherited {
             // Helm may create the canary first.
             let is_missing = mains.iter().any(|main| main["metadata"]["annotations"][&key].is_null());
-            if is_missing && may_restrict(&key[PREFIX.len()..], &value) {
+            if is_missing && unread::check(&key, &value).is_err() {
                 let reason = "a canary has the protections of the main Ingress: set it there";
                 return Err(FieldError::forbidden(format!("metadata.annotations[{key}]"), reason));
             }

@@ -9,6 +9,7 @@ mod protections;
 mod rules;
 mod settings;
 mod traefik;
+mod unread;
 
 use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_model::resource::{Kind, ResourceKey, RouteSpec, Spec};

@@ -21,18 +21,6 @@ const VARIABLES: [&str; 6] = [
     "request_method",
 ];
 
-/// Annotations that only tune authentication, so that ignoring them admits no other client.
-const TUNING: [&str; 8] = [
-    "auth-always-set-cookie",
-    "auth-cache-duration",
-    "auth-cache-key",
-    "auth-keepalive",
-    "auth-keepalive-requests",
-    "auth-keepalive-share-vars",
-    "auth-keepalive-timeout",
-    "auth-request-redirect",
-];
-
 /// Returns the names of the Secrets in the annotations of an Ingress.
 pub(crate) fn secrets(ingress: &Value) -> Vec<String> {
     let mut annotations = Annotations::of(ingress);
@@ -47,11 +35,6 @@ pub(crate) fn secrets(ingress: &Value) -> Vec<String> {
 }
 
 pub(super) fn read(annotations: &mut Annotations<'_>) -> Result<Protections, FieldError> {
-    for name in TUNING {
-        if annotations.text(name).is_some() {
-            annotations.warn(name, "has no effect on the built-in ingress");
-        }
-    }
     if annotations.text("satisfy").is_some_and(|satisfy| satisfy != "all") {
         annotations.warn("satisfy", "has no effect: a request must pass all protections");
     }

@@ -71,6 +71,7 @@ class Target:
         self.name, self.lab, self.host, self.url = name, lab, host, url
         self.netns, self.proxy_pids, self.header = netns, list(proxy_pids), header
         self.wrk_options = []
+        self.sizes = []
         self.rates, self.latencies, self.costs = [], [], []
 
     def command(self, *arguments):
@@ -85,6 +86,8 @@ class Target:
         if "Non-2xx" in output or "Socket errors" in output:
             print(f"  {self.name}: {output}", file=sys.stderr)
         requests = int(re.search(r"(\d+) requests in", output)[1])
+        amount, prefix = re.search(r"([\d.]+)([KMGT]?)B read", output).groups()
+        self.sizes.append(float(amount) * 1024 ** ["", "K", "M", "G", "T"].index(prefix) / max(requests, 1))
         unit = {"us": 1e-3, "ms": 1, "s": 1e3}
         value, name = re.search(r"99%\s+([\d.]+)(us|ms|s)", output).groups()
         self.rates.append(float(re.search(r"Requests/sec:\s+([\d.]+)", output)[1]))

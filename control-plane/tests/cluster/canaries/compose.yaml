@@ -10,7 +10,7 @@ x-visible:
     [constraints.*, preferences.*.spread, affinities.*.constraint, spread.*.by, within, tolerations.*.key, tolerations.*.value]
   names of methods and headers:
     [method, remove.*, forward_auth.request_headers.*, forward_auth.response_headers.*, user_header]
-  what every client of the ingress sees: [sticky.cookie, realm, cors.*.*]
+  what every client of the ingress sees: [sticky.cookie, realm, compress.*.*, cors.*.*]
   images: [image, platform]
   hosts and addresses:
     [hostname, domainname, dns_search.*, dns_opt.*, rewrite.host, redirect.host, server_name, acme.email, acme.directory,
@@ -131,6 +131,7 @@ services:
           sticky: {cookie: session, path: /api}
           backend_tls: {server_name: inner}
           basic_auth: {secret: password, realm: shop, user_header: x-user}
+          compress: {encodings: [gzip], size_min: 1k, types: [text/html], excluded_types: [text/csv]}
           cors: {origins: ["https://app.example.com"], methods: [GET], headers: [x-key], expose: [x-key]}
 
   # The requests of its rule go to the older service.

@@ -139,6 +139,12 @@ impl Usage {
         self.node + bytes <= self.limit / LARGE_NODE_DIVISOR && self.client + bytes <= self.limit / LARGE_CLIENT_DIVISOR
     }
 
+    /// Returns whether a response may have this much for compression. That is optional, so it stops at half of a client's share, at half
+    /// of the node's memory, and at a quarter for one namespace.
+    pub(crate) const fn may_compress(self, bytes: u64) -> bool {
+        self.node + self.namespace + bytes <= self.limit / 2 && self.client + bytes <= self.room() / CLIENT_DIVISOR / 2
+    }
+
     /// Returns whether the client has used up its share, and holds enough to matter.
     pub(crate) const fn is_excessive(self) -> bool {
         self.client > MODEST_BYTES && self.client >= self.room() / CLIENT_DIVISOR

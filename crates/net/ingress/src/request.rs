@@ -39,7 +39,7 @@ use crate::table::Table;
 use crate::target::{self, Target, TargetError};
 use crate::work::{NamespaceMeter, Work};
 use crate::worker::Worker;
-use crate::{cors, grpc, mirror, upgrade};
+use crate::{compression, cors, grpc, mirror, upgrade};
 
 /// The status in the access log of a request whose client has left before the response, as in nginx.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
@@ -205,6 +205,12 @@ async fn route(
                 if let Some(value) = filters.hsts.as_ref().filter(|_| client_info.is_https) {
                     response.headers_mut().insert(STRICT_TRANSPORT_SECURITY, value.clone());
                 }
+            }
+            if let Some(settings) = &rule.spec.filters.compression
+                && let Some(encoding) = compression::negotiate(settings, parts, &mut response)
+            {
+                let compressor = &worker.compressor;
+                Box::pin(compressor.compress(&mut response, encoding, &rule.setting, delivery)).await;
             }
             return Ok(response);
         }

@@ -9,6 +9,7 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::Sleep;
 
 use crate::access_record::AccessRecord;
+use crate::compressed_body::CompressedBody;
 use crate::http1::ResponseBody;
 use crate::request_body::{BodyProgress, ResponseState};
 use crate::upstream::Lease;
@@ -40,6 +41,7 @@ enum Kind {
     Buffered(Bytes),
     Http1(Box<ResponseBody>, Lease),
     Http2(Box<Incoming>, Lease),
+    Compressed(Box<CompressedBody<ServerBody>>),
 }
 
 impl ServerBody {
@@ -75,6 +77,12 @@ impl ServerBody {
         })
     }
 
+    /// Replaces the body with its compressed form.
+    pub(crate) fn compress(&mut self, wrap: impl FnOnce(Self) -> CompressedBody<Self>) {
+        let source = std::mem::replace(self, Self::text(Bytes::new()));
+        self.kind = Kind::Compressed(Box::new(wrap(source)));
+    }
+
     /// Returns whether the body is fully buffered.
     pub(crate) const fn is_buffered(&self) -> bool {
         matches!(self.kind, Kind::Buffered(_))
@@ -99,7 +107,7 @@ impl ServerBody {
     pub(crate) fn http1_reply(&mut self) -> Option<&mut ResponseBody> {
         match &mut self.kind {
             Kind::Http1(reply, _) => Some(reply),
-            Kind::Buffered(_) | Kind::Http2(..) => None,
+            Kind::Buffered(_) | Kind::Http2(..) | Kind::Compressed(_) => None,
         }
     }
 }
@@ -132,6 +140,7 @@ impl Body for ServerBody {
         let frame = match &mut self.kind {
             Kind::Buffered(rest) => (!rest.is_empty()).then(|| Frame::data(std::mem::take(rest))),
             Kind::Http1(reply, _) => ready!(reply.poll_frame(context)).transpose()?,
+            Kind::Compressed(body) => ready!(body.poll_frame(context))?,
             Kind::Http2(inner, lease) => {
                 let frame = ready!(Pin::new(&mut **inner).poll_frame(context)).transpose()?;
                 if frame.as_ref().is_none_or(Frame::is_trailers) || inner.is_end_stream() {
@@ -161,6 +170,7 @@ impl Body for ServerBody {
             Kind::Buffered(rest) => rest.is_empty(),
             Kind::Http1(reply, _) => reply.is_done(),
             Kind::Http2(inner, _) => inner.is_end_stream(),
+            Kind::Compressed(body) => body.is_done(),
         }
     }
 
@@ -169,6 +179,7 @@ impl Body for ServerBody {
             Kind::Buffered(rest) => SizeHint::with_exact(rest.len() as u64),
             Kind::Http1(reply, _) => reply.size_hint(),
             Kind::Http2(inner, _) => inner.size_hint(),
+            Kind::Compressed(_) => SizeHint::new(),
         }
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
+use crate::compression::Compressor;
 use crate::context::Shared;
 use crate::external_client::ExternalClient;
 use crate::routing::Routing;
@@ -22,6 +23,7 @@ pub(crate) struct Worker {
     pub(crate) closing: CancellationToken,
     pub(crate) slots: Rc<Slots>,
     pub(crate) shares: Shares,
+    pub(crate) compressor: Compressor,
     /// Maximum sessions of each UDP listener.
     pub(crate) udp_sessions_max: Cell<usize>,
 }
@@ -36,6 +38,7 @@ impl Worker {
             common,
             external: ExternalClient::default(),
             shares: Shares::new(Rc::clone(&clock)),
+            compressor: Compressor::default(),
             clock,
             closing: CancellationToken::new(),
             udp_sessions_max: Cell::new(0),
@@ -44,6 +47,7 @@ impl Worker {
 
     pub(crate) fn sweep(&self) {
         self.shares.sweep();
+        self.compressor.sweep();
         self.routing.sweep((self.clock)(), self.common.limits.idle_timeout);
     }
 }

@@ -267,6 +267,13 @@ impl<'a> Handling<'a> {
             self.steps
                 .push("sets the response header Strict-Transport-Security".to_string());
         }
+        if let Some(compression) = &rule.filters.compression {
+            self.steps.push(format!(
+                "compresses responses of {} or more ({})",
+                compression.size_min,
+                list(&compression.encodings)
+            ));
+        }
         let start = Some(rule.timeout).filter(|timeout| !rule.is_stream && timeout.0 > 0);
         let timeouts = [
             (start, "the start of a response"),

@@ -2,6 +2,7 @@
 
 pub(super) mod acme;
 mod backends;
+mod compression;
 mod filters;
 mod protections;
 pub(super) mod traefik;

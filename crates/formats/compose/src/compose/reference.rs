@@ -97,6 +97,7 @@ const EXTENSION: &[Mapping] = mappings! {
     "Service.ingress.backend_tls" => INGRESS_BACKEND_TLS,
     "Service.ingress.backends" => INGRESS_BACKEND,
     "Service.ingress.basic_auth" => INGRESS_BASIC_AUTH,
+    "Service.ingress.compress" => INGRESS_COMPRESS,
     "Service.ingress.cors" => INGRESS_CORS,
     "Service.ingress.forward_auth" => INGRESS_FORWARD_AUTH,
     "Service.ingress.mirror" => INGRESS_MIRROR,

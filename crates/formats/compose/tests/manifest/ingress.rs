@@ -49,6 +49,29 @@ fn all_rule_fields_are_read() {
 }
 
 #[test]
+fn compression_is_a_boolean_or_a_mapping() {
+    let load = |value: &str| {
+        rules(&format!(
+            "x-gantry: {{ingress: {{host: a.test, port: 80, compress: {value}}}}}"
+        ))
+    };
+    let read = |value: &str| load(value).0[0].filters.compression.clone();
+    assert_eq!(read("false"), None);
+    assert_eq!(read("true").unwrap().encodings.len(), 3);
+    let settings = read("{encodings: br, size_min: 2k, types: 'text/*', excluded_types: [text/csv]}").unwrap();
+    assert_eq!((settings.encodings[0].as_str(), settings.size_min.0), ("br", 2048));
+    assert!(settings.covers("text/event-stream") && !settings.covers("text/csv"));
+    for (value, reason) in [
+        ("{encodings: deflate}", "expected zstd, br or gzip"),
+        ("{encodings: [br, br]}", "each once"),
+        ("{types: html}", "invalid media type 'html'"),
+    ] {
+        let (_, diagnostics) = load(value);
+        assert!(diagnostics.concat().contains(reason), "{diagnostics:?}");
+    }
+}
+
+#[test]
 fn conditions_filters_and_protections_are_read() {
     let (rules, diagnostics) = rules(
         "x-gantry:

@@ -304,6 +304,27 @@ fn what_cannot_be_enforced_is_refused() {
 }
 
 #[test]
+fn an_annotation_enables_compression() {
+    let mut cluster = Cluster::new();
+    let ingress = |value: &str| {
+        let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+        let rule =
+            json!({"host": "shop.test", "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}});
+        json!({"metadata": {"annotations": {"gantry.io/compress": value}}, "spec": {"rules": [rule]}}).to_string()
+    };
+    for (value, count) in [("true", Some(3)), ("br, gzip", Some(2)), ("false", None)] {
+        assert_eq!(cluster.try_apply("Ingress/web", &ingress(value)), Ok(()));
+        let compression = rules(&cluster)[0].filters.compression.clone();
+        assert_eq!(compression.map(|settings| settings.encodings.len()), count);
+    }
+    assert_refused(
+        cluster.try_apply("Ingress/web", &ingress("deflate")),
+        422,
+        "expected zstd, br or gzip",
+    );
+}
+
+#[test]
 fn a_canary_joins_the_main_ingress_and_keeps_its_protections() {
     let mut cluster = with("Prefix /", &[("auth-secret", "users")]);
     let canary = [

@@ -1,6 +1,7 @@
 //! End-to-end tests of the data plane over real sockets.
 
 mod budgets;
+mod compression;
 mod demand;
 mod exchange;
 mod gateways;

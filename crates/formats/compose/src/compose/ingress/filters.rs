@@ -17,6 +17,7 @@ pub(super) fn read(rule: &Cursor<'_>) -> Filters {
     let mut filters = Filters {
         request_headers: rule.read_or_default("request_headers", header_changes),
         response_headers: rule.read_or_default("response_headers", header_changes),
+        compression: rule.read("compress", super::compression::read),
         cors: rule.read("cors", cors),
         ..Filters::default()
     };

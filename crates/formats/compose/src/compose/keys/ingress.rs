@@ -25,6 +25,7 @@ pub(crate) const INGRESS: &[Key] = &[
     ("rewrite", Supported),
     ("request_headers", Supported),
     ("response_headers", Supported),
+    ("compress", Supported),
     ("cors", Supported),
     ("allow", Supported),
     ("deny", Supported),
@@ -61,6 +62,12 @@ pub(crate) const INGRESS_REDIRECT: &[Key] = &[
     ("status", Supported),
 ];
 pub(crate) const INGRESS_HEADERS: &[Key] = &[("remove", Supported), ("set", Supported), ("add", Supported)];
+pub(crate) const INGRESS_COMPRESS: &[Key] = &[
+    ("encodings", Supported),
+    ("size_min", Supported),
+    ("types", Supported),
+    ("excluded_types", Supported),
+];
 pub(crate) const INGRESS_CORS: &[Key] = &[
     ("origins", Supported),
     ("methods", Supported),

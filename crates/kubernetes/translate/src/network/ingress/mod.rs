@@ -4,6 +4,7 @@
 
 mod annotations;
 mod canary;
+mod compression;
 mod overridden;
 mod protections;
 mod rules;

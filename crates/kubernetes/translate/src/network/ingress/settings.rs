@@ -51,7 +51,10 @@ impl Settings {
         let is_for_traefik = super::traefik::is_for_traefik(ingress);
         let is_for_nginx = has_nginx_class || (annotations.has_any() && !is_for_traefik);
         let passes_tls_through = annotations.flag("ssl-passthrough")?.unwrap_or(false);
-        let template = template(&mut annotations, has_nginx_class.then_some(BODY_MAX))?;
+        let mut template = template(&mut annotations, has_nginx_class.then_some(BODY_MAX))?;
+        if let Some(compression) = super::compression::read(ingress)? {
+            template.filters.compression = Some(compression);
+        }
         let checks = &template.protections;
         if passes_tls_through && (checks.basic.is_some() || checks.forward.is_some() || !checks.rate_limits.is_empty())
         {

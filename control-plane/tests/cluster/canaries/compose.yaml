@@ -46,6 +46,7 @@ x-omitted:
     mem_swappiness memory memswap_limit min monitor monthly nocopy oom_kill_disable oom_score_adj order parallelism
     passthrough per_replica per_slot percent period pids pids_limit prefer priority privileged progress_deadline promote
     propagation protocol published pull_policy pull_refresh_after rate rate_limit read_only rebalance recursive replicas
+    raw_path request_id
     request_timeout requests requests_per_second required reserve restart restart_policy retries rollback_config rule
     runtime scale shm_size size sleep soft standby start start_interval start_period starting_deadline stateful status
     stdin_open stop_grace_period stop_signal storage_opt strategy strip subnet succeeded success_threshold suspend tcp

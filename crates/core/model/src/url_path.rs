@@ -2,7 +2,7 @@
 //!
 //! Rules are matched against the normalized path, and the replica receives that path. Encoded slashes and path parameters are kept,
 //! because applications such as GitLab and RabbitMQ depend on them. Since other servers decode or drop them, [`readings`] lists what
-//! those would see.
+//! those would see. A rule that forwards the client's spelling instead must also match all of its [`raw_readings`].
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -41,7 +41,6 @@ pub fn normalize(raw: &str) -> Result<Cow<'_, str>, PathError> {
     if is_plain {
         return Ok(Cow::Borrowed(raw));
     }
-    let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
     let path = resolve(&decode(raw, is_unreserved)?)?;
     if has_parent_segment(&path) {
         return Err(PathError::Ambiguous);
@@ -76,6 +75,38 @@ pub fn readings(path: &str) -> Vec<String> {
     readings.dedup();
     readings.retain(|reading| reading != path);
     readings
+}
+
+/// Returns what servers take a path for that is not normalized: with and without decoding it, dropping parameters and merging slashes.
+///
+/// Returns `None` if they cannot be listed. Servers resolve dot segments at different stages, URL parsers read what follows two leading
+/// slashes as a host, and some servers trim characters that are not ASCII.
+#[must_use]
+pub fn raw_readings(raw: &str) -> Option<Vec<String>> {
+    let decoded = decode_reserved(raw);
+    if !raw.starts_with('/') || !raw.is_ascii() || decoded.starts_with("//") {
+        return None;
+    }
+    let mut readings = vec![decode_reserved(&without_parameters(raw))];
+    for spelling in [raw.to_string(), decode(raw, is_unreserved).ok()?, decoded] {
+        readings.extend([without_parameters(&spelling), spelling]);
+    }
+    if readings.iter().any(|reading| has_dot_segment(reading)) {
+        return None;
+    }
+    let merged: Vec<String> = readings.iter().filter_map(|reading| resolve(reading).ok()).collect();
+    readings.extend(merged);
+    readings.sort_unstable();
+    readings.dedup();
+    Some(readings)
+}
+
+fn has_dot_segment(path: &str) -> bool {
+    path.split('/').any(|segment| matches!(segment, "." | ".."))
+}
+
+fn is_unreserved(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"-._~".contains(&byte)
 }
 
 const fn is_ambiguous(byte: u8) -> bool {
@@ -177,6 +208,23 @@ mod tests {
             ("/a%5c..%5cb", PathError::Ambiguous),
         ] {
             assert_eq!(normalize(raw), Err(expected), "{raw}");
+        }
+    }
+
+    #[test]
+    fn raw_readings_cover_partial_normalization() {
+        assert_eq!(raw_readings("/%61//b").unwrap(), ["/%61//b", "/%61/b", "/a//b", "/a/b"]);
+        for raw in [
+            "",
+            "//a",
+            "/%2fa",
+            "/a/./b",
+            "/a/%2E%2e/b",
+            "/a/.;x/b",
+            "/a%2f./b",
+            "/caf\u{e9}",
+        ] {
+            assert_eq!(raw_readings(raw), None, "{raw}");
         }
     }
 

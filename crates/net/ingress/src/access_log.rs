@@ -38,6 +38,8 @@ pub(crate) struct LogEntry<'a> {
     pub(crate) service: &'a str,
     pub(crate) replica: Option<String>,
     pub(crate) attempts: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) request_id: Option<&'a str>,
 }
 
 /// The entry of a relayed connection or a UDP session.

@@ -29,6 +29,7 @@ pub(crate) struct AccessRecord {
     service: String,
     replica: Option<ReplicaId>,
     attempts: u32,
+    request_id: Option<String>,
 }
 
 impl AccessRecord {
@@ -55,6 +56,7 @@ impl AccessRecord {
             service: trace.service.clone(),
             replica: trace.replica,
             attempts: trace.attempts,
+            request_id: trace.request_id.clone(),
         }
     }
 
@@ -82,6 +84,7 @@ impl AccessRecord {
             service: &self.service,
             replica: self.replica.map(|replica| replica.to_string()),
             attempts: self.attempts,
+            request_id: self.request_id.as_deref(),
         });
     }
 }
@@ -95,4 +98,5 @@ pub(crate) struct RequestTrace {
     pub(crate) stats: Option<Arc<RouteStats>>,
     pub(crate) replica: Option<ReplicaId>,
     pub(crate) attempts: u32,
+    pub(crate) request_id: Option<String>,
 }

@@ -22,7 +22,7 @@ use crate::backends::Backend;
 use crate::delivery::Delivery;
 use crate::edits::{HeaderEdits, is_hop_by_hop};
 use crate::forward::{ForwardError, subrequest};
-use crate::headers::Outgoing;
+use crate::headers::{Outgoing, REQUEST_ID};
 use crate::leasing::LeaseError;
 use crate::protection::{self, BasicError};
 use crate::reply::text;
@@ -281,7 +281,9 @@ impl Guard<'_> {
             !is_reserved && (spec.request_headers.is_empty() || wanted.any(|wanted| wanted.eq_ignore_ascii_case(name)))
         };
         let all = self.request.headers();
-        let passed = all.iter().filter(|(name, _)| is_passed(name.as_str()));
+        let passed = all
+            .iter()
+            .filter(|(name, _)| is_passed(name.as_str()) || (self.request.id.is_some() && name.as_str() == REQUEST_ID));
         let mut headers: Vec<_> = passed.map(|(name, value)| (name.clone(), value.clone())).collect();
         for (name, template) in DESCRIPTION {
             // A service that redirects by itself needs the whole URL, and oauth2-proxy would prefer this path.

@@ -7,7 +7,8 @@
 use std::net::{IpAddr, SocketAddr};
 
 use gantry_model::net::Cidr;
-use hyper::header::{CONNECTION, COOKIE, HOST, HeaderName, HeaderValue, PROXY_AUTHENTICATE, UPGRADE};
+use gantry_model::spec::ProxyConventions;
+use hyper::header::{CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderName, HeaderValue, PROXY_AUTHENTICATE, UPGRADE};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method};
 
@@ -19,6 +20,9 @@ const FORWARDED_HOST: &str = "x-forwarded-host";
 const PORT: &str = "x-forwarded-port";
 const REAL_IP: &str = "x-real-ip";
 const FORWARDED: &str = "forwarded";
+const SCHEME: &str = "x-scheme";
+const FORWARDED_SCHEME: &str = "x-forwarded-scheme";
+pub(crate) const REQUEST_ID: &str = "x-request-id";
 
 /// The families of headers in which proxies describe a request, its client or the client's certificate.
 const RESERVED_PREFIXES: [&str; 6] = [
@@ -44,7 +48,7 @@ const RESERVED_NAMES: [&str; 14] = [
     "x-cluster-client-ip",
     "x-forwarded",
     "x-rewrite-url",
-    "x-scheme",
+    SCHEME,
     "x-url-scheme",
 ];
 
@@ -212,6 +216,9 @@ pub(crate) struct Outgoing<'a> {
     pub(crate) host_override: Option<&'a str>,
     pub(crate) path: &'a str,
     pub(crate) query: Option<&'a str>,
+    pub(crate) conventions: ProxyConventions,
+    /// Replaces the client's `X-Request-ID`.
+    pub(crate) id: Option<&'a str>,
     /// The changes of the protections, the rule and the backend, in this order.
     pub(crate) edits: [&'a HeaderEdits; 3],
 }
@@ -227,6 +234,8 @@ impl<'a> Outgoing<'a> {
             host_override: None,
             path: parts.uri.path(),
             query: parts.uri.query(),
+            conventions: ProxyConventions::default(),
+            id: None,
             edits: [HeaderEdits::none(); 3],
         }
     }
@@ -249,9 +258,10 @@ impl<'a> Outgoing<'a> {
         }
     }
 
-    /// Returns whether the method implies a body. Servers then expect a length even if it is zero.
-    pub(crate) const fn implies_body(&self) -> bool {
+    /// Returns whether a length is sent even if it is zero. Servers expect one with these methods, and a client may have signed its own.
+    pub(crate) fn implies_body(&self) -> bool {
         matches!(self.parts.method, Method::POST | Method::PUT | Method::PATCH)
+            || self.parts.headers.contains_key(CONTENT_LENGTH)
     }
 
     /// Calls `emit` with the name and value slices of each header, except host, framing and upgrade headers.
@@ -285,6 +295,9 @@ impl<'a> Outgoing<'a> {
                 FOR if self.origin.is_trusted => proxies.extend(tokens(value).flat_map(|client| [client, ", "])),
                 FORWARDED_HOST if self.origin.is_trusted => host = host.or(Some(value.as_bytes())),
                 PORT if self.origin.is_trusted => port = port.or(Some(value.as_bytes())),
+                SCHEME | FORWARDED_SCHEME if self.conventions.sets_scheme_headers => {}
+                REQUEST_ID if self.id.is_some() => {}
+                name if self.conventions.has_strict_header_names && has_hyphen_alias(name) => {}
                 name if is_not_forwarded(name) => {}
                 name if is_reserved(name) && !(self.origin.is_trusted && is_set_by_proxies(name)) => {}
                 name => emit(name, &[value.as_bytes()]),
@@ -310,7 +323,16 @@ impl<'a> Outgoing<'a> {
             PORT,
             &[port.unwrap_or_else(|| port_of(host, self.client_info.is_https))],
         );
-        emit(FORWARDED, &[before, client, after, host, b"\";proto=", scheme]);
+        if !self.conventions.omits_forwarded {
+            emit(FORWARDED, &[before, client, after, host, b"\";proto=", scheme]);
+        }
+        if self.conventions.sets_scheme_headers {
+            emit(FORWARDED_SCHEME, &[scheme]);
+            emit(SCHEME, &[scheme]);
+        }
+        if let Some(id) = self.id {
+            emit(REQUEST_ID, &[id.as_bytes()]);
+        }
     }
 
     /// Returns the same headers as a map.

@@ -31,6 +31,7 @@ mod compressed_body;
 mod compression;
 mod connection;
 mod context;
+mod conventions;
 mod cors;
 mod delivery;
 mod demand;

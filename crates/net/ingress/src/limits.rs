@@ -130,8 +130,8 @@ pub const UNREGISTERED_MAX: Duration = SWEEP_INTERVAL;
 /// Maximum size of a response head or trailer section. Larger ones yield 502 Bad Gateway. HAProxy allows 16 KiB by default, and nginx
 /// one page. A replica can stall in the middle of one, so it must fit into what the budget reserves for a request.
 pub const RESPONSE_HEAD_BYTES_MAX: usize = 32 << 10;
-/// Maximum number of response headers or trailers, as in hyper and HAProxy.
-pub const RESPONSE_HEADERS_MAX: usize = 100;
+/// Maximum number of response headers or trailers. nginx limits only their size, by default to what 256 lines of 16 bytes take.
+pub const RESPONSE_HEADERS_MAX: usize = 256;
 /// Maximum number of trailers that a request may announce. Others are dropped.
 pub const TRAILERS_MAX: usize = 100;
 /// Maximum length of a chunk size line including extensions, as in Go's `net/http`.

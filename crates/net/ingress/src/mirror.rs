@@ -44,6 +44,8 @@ pub(crate) fn start(worker: &Worker, backend: &Backend, request: &Outgoing<'_>, 
     let origin = request.origin.clone();
     let client_info = request.client_info;
     let host = request.host_override.map(str::to_string);
+    let conventions = request.conventions;
+    let id = request.id.map(str::to_string);
     let target = request.target().concat();
     let edits = edits.map(Clone::clone);
     tokio::task::spawn_local(async move {
@@ -51,6 +53,8 @@ pub(crate) fn start(worker: &Worker, backend: &Backend, request: &Outgoing<'_>, 
             host_override: host.as_deref(),
             path: &target,
             query: None,
+            conventions,
+            id: id.as_deref(),
             edits: edits.each_ref(),
             ..Outgoing::new(&parts, &origin, client_info)
         };

@@ -3,6 +3,7 @@
 //! **Invariant:** a request is forwarded only by the rule that has admitted it. If its rule changes before a replica has received it,
 //! the request starts over with the new table. Filters therefore never modify the request itself.
 
+use std::cell::OnceCell;
 use std::fmt::Write as _;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -39,7 +40,7 @@ use crate::table::Table;
 use crate::target::{self, Target, TargetError};
 use crate::work::{NamespaceMeter, Work};
 use crate::worker::Worker;
-use crate::{compression, cors, grpc, mirror, upgrade};
+use crate::{compression, conventions, cors, grpc, mirror, upgrade};
 
 /// The status in the access log of a request whose client has left before the response, as in nginx.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
@@ -154,7 +155,8 @@ async fn route(
     let path = target::path(&parts.uri)?;
     let protocol = progress.upgrade.as_ref().map(|upgrade| upgrade.to.clone());
     let client_info = headers::client_info(&parts.headers, &client.origin, &worker.common.trusted);
-    let request = Outgoing {
+    let id = OnceCell::new();
+    let mut request = Outgoing {
         path: &path,
         upgrade: protocol.as_ref(),
         ..Outgoing::new(parts, &client.origin, client_info)
@@ -180,6 +182,7 @@ async fn route(
         let Some(rule) = table.route(&scope, &target, &work)?.cloned() else {
             return Ok(text(StatusCode::NOT_FOUND, "no route matches this host and path"));
         };
+        adopt_conventions(worker, &rule, &id, &mut request, &mut progress.trace);
         let matched = Matched {
             worker,
             client,
@@ -217,6 +220,22 @@ async fn route(
         progress.earlier_rule = Some(Arc::clone(&rule));
         progress.trace.stats = None;
         progress.trace.service.clear();
+    }
+}
+
+/// Gives a request the conventions of its rule. One that starts over keeps its `id`.
+fn adopt_conventions<'a>(
+    worker: &Worker,
+    rule: &Rule,
+    id: &'a OnceCell<Box<str>>,
+    request: &mut Outgoing<'a>,
+    trace: &mut RequestTrace,
+) {
+    request.conventions = rule.spec.conventions;
+    if request.conventions.sets_request_id {
+        let id: &str = id.get_or_init(|| conventions::request_id(&request.parts.headers, &*worker.common.env));
+        request.id = Some(id);
+        trace.request_id = worker.common.log.is_some().then(|| id.to_string());
     }
 }
 
@@ -312,13 +331,15 @@ impl Matched<'_> {
             Err(error) => return Some(self.own(bad_request(self.request.parts, error.into()), progress)),
         };
         let mut request = *self.request;
+        let raw_path = self.raw_path(rewritten.as_ref().map(|(path, _)| &**path));
+        request.path = raw_path.unwrap_or(request.path);
         request.edits = [
             with_prefix.as_ref().unwrap_or(edits),
             HeaderEdits::none(),
             &backend.request_headers,
         ];
         if let Some((filters, (path, query))) = filters.as_ref().zip(rewritten.as_ref()) {
-            request.path = path;
+            request.path = raw_path.unwrap_or(path);
             request.query = *query;
             request.host_override = spec.filters.rewrite_host.as_deref();
             request.edits[1] = &filters.request_headers;
@@ -335,7 +356,7 @@ impl Matched<'_> {
             may_be_probe: request.upgrade.is_none(),
             policy: Policy::of(spec, progress.trace.started_us),
             sticky,
-            is_current: &|| self.is_current(),
+            is_current: &|| self.is_current() && (raw_path.is_none() || self.raw_path(None).is_some()),
         };
         self.proxy(&forwarding, progress).await
     }
@@ -370,6 +391,15 @@ impl Matched<'_> {
             response.body_mut().report_to(body_progress);
         }
         Some(response)
+    }
+
+    /// Returns the client's spelling of the path if it is forwarded instead of `filtered`, the result of the rule's filters.
+    fn raw_path(&self, filtered: Option<&str>) -> Option<&str> {
+        // A rewrite that has matched prescribes the spelling, even if its result is equal to the normalized path.
+        if filtered.is_some_and(|path| !std::ptr::eq(path, self.request.path)) {
+            return None;
+        }
+        conventions::raw_path(self.worker, self.scope, self.rule, self.target)
     }
 
     /// Returns whether the worker's current table has the same rule for the request.
@@ -416,10 +446,12 @@ impl Matched<'_> {
         if let Some(status) = self.rule.refusal {
             return Some(text(status, "this route is not served: see gantry explain"));
         }
-        if self.request.parts.method != Method::CONNECT {
-            return None;
-        }
-        let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "CONNECT is not supported");
+        let reason = match self.request.parts.method {
+            Method::CONNECT => "CONNECT is not supported",
+            Method::TRACE if self.request.conventions.refuses_trace => "TRACE is not allowed",
+            _ => return None,
+        };
+        let mut response = text(StatusCode::METHOD_NOT_ALLOWED, reason);
         let methods = HeaderValue::from_static("GET, HEAD, POST, PUT, DELETE, PATCH, OPTIONS");
         response.headers_mut().insert(ALLOW, methods);
         Some(response)
@@ -442,7 +474,11 @@ impl Matched<'_> {
             )
         };
         let origin = redirect.origin(Scheme::Http, self.target.host, Scheme::Http.default_port());
-        Some(redirection(redirect.status, origin + &self.request.target().concat()))
+        let mut target = self.request.target();
+        if self.request.conventions.keeps_raw_path {
+            target[0] = self.request.parts.uri.path();
+        }
+        Some(redirection(redirect.status, origin + &target.concat()))
     }
 
     fn redirect(&self) -> Option<Response<ServerBody>> {
@@ -480,6 +516,9 @@ impl Matched<'_> {
             forwarded.into_response()
         };
         *response.version_mut() = Version::HTTP_11;
+        if self.request.conventions.hides_server_headers {
+            conventions::hide_server_headers(response.headers_mut());
+        }
         forwarding.backend.response_headers.apply(response.headers_mut());
         if forwarding.sticky != Some(replica)
             && let Some(cookie) = self.sticky_cookie(replica)

@@ -216,6 +216,18 @@ impl<'a> Handling<'a> {
             self.steps
                 .push(format!("rewrites the path to {}", self.rewritten(Some(rewrite))?));
         }
+        if rule.conventions.keeps_raw_path && rule.protections.forward.is_none() && filters.rewrite_path.is_none() {
+            self.steps
+                .push("keeps the spelling of the path, unless it is ambiguous".to_string());
+        }
+        if rule.conventions.has_strict_header_names {
+            self.steps
+                .push("drops request headers with '_' or '.' in their names".to_string());
+        }
+        if rule.conventions.sets_request_id {
+            self.steps
+                .push("adds X-Request-ID, unless the client has sent one".to_string());
+        }
         if filters.forwards_prefix {
             self.steps
                 .push("passes a stripped prefix on as X-Forwarded-Prefix".to_string());

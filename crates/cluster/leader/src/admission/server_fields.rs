@@ -133,7 +133,7 @@ structs! {
     Protections { client: deny allow rate_limits rate_limit_status basic forward; }
     ProxyConventions {
         client: keeps_raw_path sets_request_id sets_scheme_headers omits_forwarded has_strict_header_names
-            hides_server_headers;
+            hides_server_headers refuses_trace;
     }
     RateLimit { client: requests period burst exempt; }
     Redirect { client: scheme host port path status; }

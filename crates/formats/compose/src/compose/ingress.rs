@@ -122,6 +122,8 @@ fn rule(at: &Cursor<'_>, service_name: &Name, spec: &ServiceSpec, context: &Cont
     rule.protections = protections::read(at, service_name, context).into();
     rule.filters = filters::read(at).into();
     backends::extend(at, (service_name, spec), &mut rule, context)?;
+    rule.conventions.keeps_raw_path = at.read("raw_path", boolean).unwrap_or_default();
+    rule.conventions.sets_request_id = at.read("request_id", boolean).unwrap_or_default();
     rule.is_stream = at.read("passthrough", boolean).unwrap_or_default();
     rule.tls = at.read("tls", |at| tls(at, &rule.host, context));
     rule.sticky = at.read("sticky", |at| sticky(at, service_name));

@@ -72,6 +72,17 @@ fn compression_is_a_boolean_or_a_mapping() {
 }
 
 #[test]
+fn raw_paths_and_request_ids_are_opt_in() {
+    let (rules, diagnostics) =
+        rules("x-gantry: {ingress: [{host: a, port: 80, raw_path: true}, {host: b, port: 80, request_id: true}]}");
+    assert_eq!(diagnostics, Vec::<String>::new());
+    let flags = rules
+        .iter()
+        .map(|rule| (rule.conventions.keeps_raw_path, rule.conventions.sets_request_id));
+    assert_eq!(Vec::from_iter(flags), [(true, false), (false, true)]);
+}
+
+#[test]
 fn conditions_filters_and_protections_are_read() {
     let (rules, diagnostics) = rules(
         "x-gantry:

@@ -160,6 +160,17 @@ fn paths_are_matched_rewritten_and_redirected_as_in_nginx() {
 }
 
 #[test]
+fn the_class_selects_the_conventions_of_its_proxy() {
+    use gantry_model::spec::ProxyConventions;
+    let mut cluster = with("Prefix /", &[]);
+    assert_eq!(rules(&cluster)[0].conventions, ProxyConventions::default());
+    cluster.apply("Ingress/web", "spec: {ingressClassName: nginx}");
+    assert_eq!(rules(&cluster)[0].conventions, ProxyConventions::NGINX);
+    cluster.apply("Ingress/web", "spec: {ingressClassName: traefik}");
+    assert_eq!(rules(&cluster)[0].conventions, ProxyConventions::TRAEFIK);
+}
+
+#[test]
 fn the_defaults_of_nginx_apply_to_its_class_until_another_controller_has_it() {
     let mut cluster = with("Prefix /", &[]);
     let defaults = |cluster: &Cluster| {

@@ -2,6 +2,7 @@
 
 mod budgets;
 mod compression;
+mod conventions;
 mod demand;
 mod exchange;
 mod gateways;

@@ -120,6 +120,29 @@ fn in_cluster(port: u16) -> ForwardAuth {
 }
 
 #[test]
+fn the_authentication_service_and_the_replica_get_the_same_path_and_request_id() {
+    let fixture = Fixture::new();
+    let (port, heads) = authentication_service();
+    let mut private = fixture.with_forward(ForwardAuth {
+        request_headers: vec!["Cookie".to_string()],
+        ..in_cluster(port)
+    });
+    private.conventions = gantry_model::spec::ProxyConventions::NGINX;
+    fixture.apply(private);
+    let response = fixture.send("GET /private//%61", "cookie: status=200\r\nx-scheme: other\r\n");
+    assert_eq!(response.status, 200);
+    let asked = heads.recv().unwrap();
+    let received = fixture.received();
+    assert_eq!(header(&asked, "x-original-uri").unwrap(), "/private/a");
+    assert!(received.starts_with("GET /private/a "), "{received}");
+    assert_eq!(header(&received, "x-scheme").unwrap(), "http");
+    assert_eq!(
+        header(&asked, "x-request-id").unwrap(),
+        header(&received, "x-request-id").unwrap()
+    );
+}
+
+#[test]
 fn address_lists_apply_to_the_client_behind_trusted_proxies() {
     let fixture = Fixture::new();
     let mut private = fixture.private();

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[serde(default, deny_unknown_fields)]
 pub struct ProxyConventions {
     /// Whether a path that is not rewritten is forwarded as the client has spelled it. That needs a spelling without dot segments
-    /// which cannot select another rule. Matching and authentication always use the normalized path.
+    /// which cannot select another rule, and a rule without forward authentication. Matching always uses the normalized path.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_raw_path: bool,
     /// Whether a request without a usable `X-Request-ID` gets a random one.
@@ -25,6 +25,9 @@ pub struct ProxyConventions {
     /// Whether a backend's `Server` and `X-Accel-*` headers are removed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub hides_server_headers: bool,
+    /// Whether `TRACE` is answered with 405. A backend would echo the headers that the ingress has added.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub refuses_trace: bool,
 }
 
 impl ProxyConventions {
@@ -36,6 +39,7 @@ impl ProxyConventions {
         omits_forwarded: true,
         has_strict_header_names: true,
         hides_server_headers: true,
+        refuses_trace: true,
     };
 
     /// The defaults of Traefik.
@@ -46,5 +50,6 @@ impl ProxyConventions {
         omits_forwarded: true,
         has_strict_header_names: false,
         hides_server_headers: false,
+        refuses_trace: false,
     };
 }

@@ -23,6 +23,8 @@ pub(crate) const INGRESS: &[Key] = &[
     ("mirror", Supported),
     ("passthrough", Supported),
     ("rewrite", Supported),
+    ("raw_path", Supported),
+    ("request_id", Supported),
     ("request_headers", Supported),
     ("response_headers", Supported),
     ("compress", Supported),

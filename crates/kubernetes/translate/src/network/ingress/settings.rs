@@ -3,7 +3,7 @@
 use gantry_kube_objects::FieldError;
 use gantry_model::spec::{
     BackendTls, BackendTrust, Cors, Filters, HostPattern, INGRESS_RETRIES_MAX, IngressRule, Mirror, PathPattern,
-    StickyCookie, UpstreamProtocol, UrlRedirect,
+    ProxyConventions, StickyCookie, UpstreamProtocol, UrlRedirect,
 };
 use gantry_model::{ByteSize, DurationMs};
 use serde_json::Value;
@@ -54,6 +54,11 @@ impl Settings {
         let mut template = template(&mut annotations, has_nginx_class.then_some(BODY_MAX))?;
         if let Some(compression) = super::compression::read(ingress)? {
             template.filters.compression = Some(compression);
+        }
+        if is_for_nginx {
+            template.conventions = ProxyConventions::NGINX;
+        } else if is_for_traefik {
+            template.conventions = ProxyConventions::TRAEFIK;
         }
         let checks = &template.protections;
         if passes_tls_through && (checks.basic.is_some() || checks.forward.is_some() || !checks.rate_limits.is_empty())

@@ -9,11 +9,13 @@ use gantry_leader::admission::unchanged;
 use gantry_model::event::EventKind;
 use gantry_model::floating_pool::{FLOATING_ADDRESSES_MAX, FloatingRange};
 use gantry_model::net::{AddressRange, Ipv4Net};
-use gantry_model::object::{ClusterConfig, ClusterRecord};
+use gantry_model::object::{ClusterConfig, ClusterRecord, DefaultCertificate};
 use gantry_model::pools::POOLS_MAX;
+use gantry_model::spec::DataKind;
 use gantry_model::system_ports::host_of;
 use gantry_model::version::ClusterVersion;
-use gantry_model::{ApiError, DurationMs, ObjectKind, ObjectRef};
+use gantry_model::{ApiError, DurationMs, Name, ObjectKind, ObjectRef};
+use gantry_pki::Validity;
 use gantry_proto::Convert;
 use gantry_proto::api::UpdateClusterRequest;
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
@@ -52,6 +54,7 @@ pub async fn update(context: &Context, request: &UpdateClusterRequest) -> Result
         }
         pool_changes.apply(&mut cluster.config, state, &server_addresses)?;
         edit_timing(&mut cluster.config, request)?;
+        edit_default_certificate(&mut cluster.config, state, request)?;
         edit(&mut cluster.config, request)
     };
     let changed = change(context, edit_record).await?;
@@ -98,6 +101,64 @@ fn edit(config: &mut ClusterConfig, request: &UpdateClusterRequest) -> Result<()
     }
     config.image_copies = request.image_copies.unwrap_or(config.image_copies);
     edit_allowed_addresses(&mut config.allowed_addresses, request)
+}
+
+fn edit_default_certificate(
+    config: &mut ClusterConfig,
+    state: &State,
+    request: &UpdateClusterRequest,
+) -> Result<(), ApiError> {
+    let allowed = &request.default_certificate_namespaces;
+    match (request.default_certificate.as_deref(), allowed.is_empty()) {
+        (None, true) => {}
+        (Some("none"), true) => config.default_certificate = None,
+        (None, false) | (Some(_), true) => {
+            return Err(
+                invalid("a default certificate needs a secret and the namespaces that may use it")
+                    .hint("use both --default-tls NAMESPACE/NAME and --default-tls-for NAMESPACES"),
+            );
+        }
+        (Some(secret), false) => {
+            let certificate = parse_default_certificate(secret, allowed)?;
+            check_default_certificate(state, &certificate)?;
+            config.default_certificate = Some(Box::new(certificate));
+        }
+    }
+    Ok(())
+}
+
+fn parse_default_certificate(secret: &str, allowed: &[String]) -> Result<DefaultCertificate, ApiError> {
+    let Some((namespace, name)) = secret.split_once('/') else {
+        return Err(invalid(
+            "the default certificate must be a secret, written as NAMESPACE/NAME",
+        ));
+    };
+    let named = allowed.iter().map(String::as_str).filter(|text| *text != "*");
+    let named: Result<BTreeSet<Name>, _> = named.map(Name::new).collect();
+    Ok(DefaultCertificate {
+        namespace: Name::new(namespace).map_err(invalid)?,
+        secret: Name::new(name).map_err(invalid)?,
+        allowed_namespaces: named.map_err(invalid)?,
+        allows_all: allowed.iter().any(|text| text == "*"),
+    })
+}
+
+/// Rejects a mistyped name, which would take a working certificate from all its hosts.
+fn check_default_certificate(state: &State, certificate: &DefaultCertificate) -> Result<(), ApiError> {
+    let DefaultCertificate { namespace, secret, .. } = certificate;
+    let Some(record) = state.data_named(DataKind::Secret, namespace, secret) else {
+        return Err(invalid(format!("secret {namespace}/{secret} does not exist"))
+            .hint("create it, or wait until its certificate has been issued"));
+    };
+    let bundle = record.bundle();
+    let pem = String::from_utf8_lossy(&bundle);
+    if Validity::from_pem(&pem).is_err() || !pem.contains("PRIVATE KEY-----") {
+        return Err(
+            invalid(format!("secret {namespace}/{secret} lacks a certificate or its key"))
+                .hint("store both in the secret, in PEM form"),
+        );
+    }
+    Ok(())
 }
 
 fn parse_pools(texts: &[String]) -> Result<Vec<Ipv4Net>, ApiError> {

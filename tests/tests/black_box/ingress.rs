@@ -4,6 +4,7 @@
 //! nginx responds with the address that it was reached at, which identifies the replica that the ingress chose.
 
 mod changes;
+mod default_certificate;
 mod hostile;
 
 use std::collections::BTreeSet;

@@ -120,6 +120,7 @@ services:
         - host: prefixed.test
           port: 80
           rewrite: {prefix: /bot}
+          hsts: max-age=60; preload
         - host: moved.test
           redirect: {scheme: https, host: new.example.com, path: /bot}
         - host: searched.test

@@ -126,7 +126,7 @@ fn port_conflict(state: &State, service: &Service, tally: &Tally<'_>) -> Option<
         .spec
         .ingress
         .iter()
-        .any(|rule| rule.tls.is_some() || rule.is_stream);
+        .any(|rule| rule.asks_for_certificate() || rule.is_stream);
     let described = contested.into_iter().filter_map(|(port, protocol, is_ingress)| {
         let mut published = service.ports.iter();
         let spec = published.find(|spec| spec.published == Some(port) && spec.protocol == protocol);

@@ -1,7 +1,7 @@
 //! The certificates of the default rules and of gateways, selected by SNI (RFC 6066).
 //!
 //! **Invariant:** a client that sends no server name, or one without a certificate, never receives another host's
-//! certificate.
+//! certificate. The cluster's default certificate is served only for the hosts of the rules that were assigned it.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -12,7 +12,7 @@ use gantry_dialer::AltNames;
 use gantry_model::DataId;
 use gantry_model::object::DataRecord;
 use gantry_model::resource::ClientValidation;
-use gantry_model::spec::{HostPattern, IngressTls, SecretRef};
+use gantry_model::spec::{HostPattern, IngressRule, IngressTls, SecretRef};
 use rustls::SignatureScheme;
 use rustls::crypto::aws_lc_rs;
 use rustls::sign::CertifiedKey;
@@ -124,11 +124,17 @@ fn versions(tls: &IngressTls) -> Versions {
     (tls.secret.id, tls.key.as_ref().unwrap_or(&tls.secret).id)
 }
 
+fn cluster_default(rule: &IngressRule) -> Option<&IngressTls> {
+    rule.tls.as_ref().filter(|tls| tls.is_cluster_default())
+}
+
 /// The certificates of a table.
 #[derive(Default, Clone)]
 pub struct Certificates {
     /// For the default rules. The hosts without a certificate pass TLS through.
     by_host: HashMap<HostPattern, Option<Arc<Certificate>>>,
+    /// The cluster's default certificate. A host whose namespace may not use it has `None`, which hides another's wildcard rule.
+    fallbacks: HashMap<HostPattern, Option<Arc<Certificate>>>,
     loaded: HashMap<Versions, Arc<Certificate>>,
     /// One copy of each chain, with however many secrets of its key the rules combine it.
     by_chain: HashMap<Option<DataId>, Arc<Certificate>>,
@@ -189,8 +195,12 @@ impl Certificates {
         let routes = snapshot.routes.values().filter(|route| route.attachments.is_empty());
         let of_routes = routes.map(|route| ((route.created_at, &route.namespace, &route.name), &route.rules));
         let mut rules = Vec::new();
+        let mut all = Vec::new();
         for (source, of_source) in of_services.chain(of_routes) {
-            let with_tls = of_source.iter().filter(|rule| rule.is_stream || rule.tls.is_some());
+            all.push(of_source.as_slice());
+            let with_tls = of_source
+                .iter()
+                .filter(|rule| rule.is_stream || (rule.tls.is_some() && cluster_default(rule).is_none()));
             rules.extend(with_tls.map(|rule| (source, rule)));
         }
         rules.sort_by_key(|(source, _)| *source);
@@ -210,6 +220,39 @@ impl Certificates {
                 )),
             }
         }
+        if let Err(reason) = self.load_fallbacks(previous, snapshot, &all) {
+            problems.push(format!("the default certificate: {reason}"));
+        }
+    }
+
+    /// Gives the cluster's default certificate to the hosts of the rules that have it, after all other certificates.
+    fn load_fallbacks(
+        &mut self,
+        previous: &Self,
+        snapshot: &IngressSnapshot,
+        all: &[&[IngressRule]],
+    ) -> Result<(), Arc<LoadError>> {
+        let rules = all.iter().copied().flatten();
+        let Some(tls) = rules.clone().find_map(cluster_default) else {
+            return Ok(());
+        };
+        let Some(certificate) = self.load(previous, snapshot, tls)? else {
+            return Ok(());
+        };
+        for rule in rules {
+            let fallback = self.fallbacks.entry(rule.host.clone()).or_default();
+            if cluster_default(rule).is_none() {
+                continue;
+            }
+            *fallback = Some(Arc::clone(&certificate));
+            // A host that asks for it does not get the certificate of a wildcard rule or a gateway instead.
+            if rule.asks_for_certificate() && matches!(rule.host, HostPattern::Exact(_)) {
+                self.by_host
+                    .entry(rule.host.clone())
+                    .or_insert_with(|| Some(Arc::clone(&certificate)));
+            }
+        }
+        Ok(())
     }
 
     /// Returns `None` while the cluster obtains the certificate, whose status `explain` shows.
@@ -268,6 +311,13 @@ impl Certificates {
         let patterns = HostPattern::all_matching(name);
         let (pattern, certificate) = patterns.iter().find_map(|host| self.by_host.get_key_value(host))?;
         Some((pattern, certificate.as_ref()))
+    }
+
+    /// Returns the most specific hosts of the default rules for a server name, if those have the cluster's default certificate.
+    pub(crate) fn fallback(&self, name: &str) -> Option<(&HostPattern, &Arc<Certificate>)> {
+        let patterns = HostPattern::all_matching(name);
+        let (pattern, certificate) = patterns.iter().find_map(|host| self.fallbacks.get_key_value(host))?;
+        Some((pattern, certificate.as_ref()?))
     }
 
     pub(crate) fn of(&self, tls: &IngressTls) -> Option<&Arc<Certificate>> {

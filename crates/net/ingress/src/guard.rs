@@ -10,10 +10,12 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use gantry_dialer::ConnectError;
-use gantry_model::spec::{ForwardAuth, HostPattern, WorkError};
+use gantry_model::spec::{ForwardAuth, HostPattern, Protections, WorkError};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::Body;
-use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue, LOCATION, RETRY_AFTER, SET_COOKIE, WWW_AUTHENTICATE};
+use hyper::header::{
+    AUTHORIZATION, CONTENT_LENGTH, HeaderName, HeaderValue, LOCATION, RETRY_AFTER, SET_COOKIE, WWW_AUTHENTICATE,
+};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Request, Response, StatusCode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -90,6 +92,18 @@ enum ServiceError {
 pub(crate) struct Admission {
     pub(crate) edits: HeaderEdits,
     pub(crate) cookies: Vec<HeaderValue>,
+}
+
+impl Admission {
+    /// Admits a request without authentication. It loses the headers from which a backend would take a verified identity.
+    pub(crate) fn anonymous(protections: &Protections) -> Self {
+        let of_basic = protections.basic.iter().flat_map(|basic| &basic.user_header);
+        let of_service = protections.forward.iter().flat_map(|forward| &forward.response_headers);
+        let names = of_basic.chain(of_service).flat_map(|name| name.parse::<HeaderName>());
+        let mut admission = Self::default();
+        admission.edits.remove.extend(names.chain([AUTHORIZATION]));
+        admission
+    }
 }
 
 /// A request and its rule.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use gantry_model::Name;
-use gantry_model::spec::{HOST_LENGTH_MAX, HostPattern, HttpRequest, PathPattern, WorkError};
+use gantry_model::spec::{HOST_LENGTH_MAX, HostPattern, HttpRequest, PathPattern, Precedence, WorkError};
 
 use crate::rule::Rule;
 use crate::work::Work;
@@ -22,6 +22,8 @@ pub(crate) struct Index {
     suffix: Hosts,
     /// Under the empty key.
     any: Hosts,
+    /// The number of rules with HSTS. Without any, no request has to look for one.
+    hsts_rules: usize,
 }
 
 type Hosts = HashMap<Arc<str>, Arc<Paths>>;
@@ -35,6 +37,8 @@ struct Paths {
     lengths: BTreeMap<(usize, bool), usize>,
     /// The number of rules in each namespace.
     namespaces: BTreeMap<Name, usize>,
+    /// The rules of each namespace that ask for a certificate, in order of [`tls_rank`].
+    with_tls: BTreeMap<Name, Vec<Arc<Rule>>>,
 }
 
 impl Index {
@@ -44,12 +48,18 @@ impl Index {
     }
 
     pub(crate) fn insert(&mut self, rule: &Arc<Rule>) {
+        self.hsts_rules += usize::from(rule.spec.filters.hsts.is_some());
         let (hosts, key) = self.hosts_mut(&rule.spec.host);
         let paths = Arc::make_mut(hosts.entry(key.into()).or_default());
         let (start, ends_segment) = start(&rule.spec.path);
         let bucket = Arc::make_mut(paths.buckets.entry(hash(HASH_START, start.as_bytes())).or_default());
         let position = bucket.partition_point(|other| other.precedence < rule.precedence);
         bucket.insert(position, Arc::clone(rule));
+        if rule.spec.asks_for_certificate() {
+            let with_tls = paths.with_tls.entry(rule.setting.source.namespace.clone()).or_default();
+            let position = with_tls.partition_point(|other| tls_rank(other) < tls_rank(rule));
+            with_tls.insert(position, Arc::clone(rule));
+        }
         *paths.lengths.entry((start.len(), ends_segment)).or_default() += 1;
         *paths
             .namespaces
@@ -59,6 +69,7 @@ impl Index {
 
     /// Removes a rule that was inserted.
     pub(crate) fn remove(&mut self, rule: &Arc<Rule>) {
+        self.hsts_rules -= usize::from(rule.spec.filters.hsts.is_some());
         let (hosts, key) = self.hosts_mut(&rule.spec.host);
         let Some(paths) = hosts.get_mut(key).map(Arc::make_mut) else {
             return;
@@ -69,6 +80,12 @@ impl Index {
         bucket.retain(|other| !Arc::ptr_eq(other, rule));
         if bucket.is_empty() {
             paths.buckets.remove(&hash);
+        }
+        if let Some(with_tls) = paths.with_tls.get_mut(&rule.setting.source.namespace) {
+            with_tls.retain(|other| !Arc::ptr_eq(other, rule));
+            if with_tls.is_empty() {
+                paths.with_tls.remove(&rule.setting.source.namespace);
+            }
         }
         decrement(&mut paths.lengths, &(start.len(), ends_segment));
         decrement(&mut paths.namespaces, &rule.setting.source.namespace);
@@ -100,6 +117,16 @@ impl Index {
     /// Returns whether a namespace has the most specific pattern for a host, or `None` if there is none but that for all hosts.
     pub(crate) fn is_owner(&self, host: &str, namespace: &Name) -> Option<bool> {
         Some(self.naming(host).next()?.namespaces.contains_key(namespace))
+    }
+
+    /// Returns a rule of a namespace that asks for a certificate for a host: the most specific, and then one with HSTS.
+    pub(crate) fn tls_rule(&self, host: &str, namespace: &Name) -> Option<&Arc<Rule>> {
+        self.naming(host)
+            .find_map(|paths| paths.with_tls.get(namespace)?.first())
+    }
+
+    pub(crate) const fn has_hsts(&self) -> bool {
+        self.hsts_rules > 0
     }
 
     /// Iterates over the patterns for a host in order of precedence, except that for all hosts.
@@ -142,6 +169,11 @@ impl Paths {
             self.buckets.get(&state)
         })
     }
+}
+
+/// Orders the rules with HSTS first.
+fn tls_rank(rule: &Rule) -> (bool, &Precedence) {
+    (rule.spec.filters.hsts.is_none(), &rule.precedence)
 }
 
 fn decrement<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {

@@ -146,7 +146,10 @@ impl Port {
                 Some(Responder::Gateway(listener))
             }
             (Some((pattern, certificate)), _) => Some(Responder::Default(pattern, certificate)),
-            (None, None) => None,
+            (None, None) => {
+                let (pattern, certificate) = self.defaults.as_ref()?.fallback(name)?;
+                Some(Responder::Default(pattern, Some(certificate)))
+            }
         }
     }
 

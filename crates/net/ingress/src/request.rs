@@ -60,6 +60,7 @@ pub(crate) async fn handle(
             started_us: (worker.clock)(),
             ..RequestTrace::default()
         },
+        has_body: !body.is_end_stream(),
         body: ClientBody::new(
             body,
             worker.common.limits.body_timeout,
@@ -136,6 +137,7 @@ impl Drop for OpenRequest<'_> {
 /// The state of a request that outlasts a change of its rule.
 struct Progress {
     trace: RequestTrace,
+    has_body: bool,
     body: ClientBody,
     upgrade: Option<UpgradeRequest>,
     history: History,
@@ -200,6 +202,7 @@ async fn route(
             return Ok(matched.own(too_many_requests(exceeded, parts.version), progress));
         }
         if let Some(mut response) = matched.respond(progress).await {
+            matched.inherit_hsts(&mut response);
             if let Some(filters) = &rule.filters {
                 if let Some(cors) = &rule.spec.filters.cors {
                     cors::apply(cors, parts, response.headers_mut());
@@ -268,7 +271,7 @@ impl Matched<'_> {
     /// Takes the steps that [`gantry_model::spec::IngressRule`] lists. Returns `None` if the request must start over.
     async fn respond(&self, progress: &mut Progress) -> Option<Response<ServerBody>> {
         let spec = &self.rule.spec;
-        if let Some(response) = self.refusal().or_else(|| self.https_redirect()) {
+        if let Some(response) = self.refusal().or_else(|| self.https_redirect(progress)) {
             return Some(self.own(response, progress));
         }
         let guard = Guard {
@@ -287,7 +290,9 @@ impl Matched<'_> {
             return Some(self.own(text(StatusCode::NO_CONTENT, ""), progress));
         }
         let mut admission = Admission::default();
-        if let Some(authentication) = &self.rule.authentication {
+        if self.rule.authentication.is_some() && self.is_challenge(progress) {
+            admission = Admission::anonymous(&spec.protections);
+        } else if let Some(authentication) = &self.rule.authentication {
             self.count_for(self.rule.backends.first(), &mut progress.trace);
             match Box::pin(guard.authenticate(authentication)).await {
                 Ok(admitted) => admission = admitted,
@@ -457,8 +462,33 @@ impl Matched<'_> {
         Some(response)
     }
 
-    fn https_redirect(&self) -> Option<Response<ServerBody>> {
-        if !self.rule.spec.filters.requires_https || self.request.client_info.is_https {
+    /// Returns whether the request is an ACME challenge for a solver, spelled as a CA does and without a body.
+    fn is_challenge(&self, progress: &Progress) -> bool {
+        self.rule.spec.solves_challenge(self.target)
+            && !self.rule.setting.is_attached
+            && self.request.parts.uri.path() == self.target.path
+            && !progress.has_body
+    }
+
+    /// Adds the `Strict-Transport-Security` of the host to a response over HTTPS that has none.
+    fn inherit_hsts(&self, response: &mut Response<ServerBody>) {
+        if self.request.client_info.is_https
+            && let Some(value) = self.worker.routing.table().inherited_hsts(self.rule, self.target.host)
+        {
+            response
+                .headers_mut()
+                .entry(STRICT_TRANSPORT_SECURITY)
+                .or_insert_with(|| value.clone());
+        }
+    }
+
+    fn https_redirect(&self, progress: &Progress) -> Option<Response<ServerBody>> {
+        let filters = &self.rule.spec.filters;
+        let may_redirect = (filters.requires_https || filters.prefers_https) && !self.request.client_info.is_https;
+        if !may_redirect
+            || !self.worker.routing.table().requires_https(self.rule, self.target.host)
+            || self.is_challenge(progress)
+        {
             return None;
         }
         // The HTTPS port of a gateway or of a trusted proxy is unknown.

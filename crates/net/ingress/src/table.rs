@@ -12,6 +12,7 @@ use gantry_model::spec::{
     WorkError,
 };
 use gantry_model::{ServiceId, url_path};
+use hyper::header::HeaderValue;
 use imbl::{OrdMap, OrdSet, Vector};
 
 use crate::backends::{Backend, Setting};
@@ -271,6 +272,22 @@ impl Table {
     /// Returns whether a rule needs the default HTTPS listener.
     pub(crate) fn has_tls(&self) -> bool {
         !self.with_tls.is_empty()
+    }
+
+    /// Returns whether a rule redirects plain requests for a host to HTTPS. Other namespaces have no influence.
+    pub(crate) fn requires_https(&self, rule: &Rule, host: &str) -> bool {
+        let filters = &rule.spec.filters;
+        let namespace = &rule.setting.source.namespace;
+        filters.requires_https || (filters.prefers_https && self.default.requests.tls_rule(host, namespace).is_some())
+    }
+
+    /// Returns the `Strict-Transport-Security` that a rule without one takes from another rule of its namespace and host.
+    pub(crate) fn inherited_hsts(&self, rule: &Rule, host: &str) -> Option<&HeaderValue> {
+        if !self.default.requests.has_hsts() || rule.setting.is_attached || rule.spec.filters.hsts.is_some() {
+            return None;
+        }
+        let other = self.default.requests.tls_rule(host, &rule.setting.source.namespace)?;
+        other.filters.as_ref()?.hsts.as_ref()
     }
 
     /// Returns the response to a pending ACME challenge of a service or route with a rule for the host. A service chooses its CA and

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_kube_translate::gateway::{UnattachedRoute, unattached_routes};
 use gantry_leader::dispatch::{
-    EndpointStatus, Overlaps, attached_listener, is_ingress_unserved, listeners, secret_version,
+    EndpointStatus, Overlaps, attached_listener, default_tls, is_ingress_unserved, listeners, secret_version,
 };
 use gantry_model::notification::{Alert, AlertKind};
 use gantry_model::resource::Kind;
@@ -22,6 +22,10 @@ use super::window::{Window, count};
 
 /// A supplied certificate that expires within this time needs attention.
 const EXPIRY_WARNING: DurationMs = DurationMs::secs(14 * 86_400);
+
+/// The reason for a rule that asks for the default certificate in vain.
+pub const NO_DEFAULT_CERTIFICATE: &str =
+    "the namespace has no default certificate; an admin can share one with `gantry cluster update --default-tls`";
 
 /// One rule of a route or service.
 #[derive(Clone, Copy)]
@@ -152,7 +156,7 @@ pub fn problems(reader: &Reader<'_>) -> Vec<Problem> {
                 && overlaps.winner_over(route, row.ingress).is_none()
                 && EndpointStatus::refusal(state, route, row.ingress).is_none();
             let status = match is_covered {
-                true => certificate(state, route, row.ingress.tls.as_ref()?, now).status,
+                true => rule_certificate(state, row, now)?.status,
                 false => summarize(row).status,
             };
             Some((row, status.filter(|status| is_problem(status.condition()))?))
@@ -206,8 +210,7 @@ fn summary(state: &State, row: Rule<'_>, endpoints: Option<&EndpointStatus>, now
         }
         None => Status::new(Healthy, "serving", ""),
     };
-    let own = row.ingress.tls.as_ref();
-    let own = own.map(|tls| certificate(state, row.route, tls, now));
+    let own = rule_certificate(state, row, now);
     let attached = row
         .route
         .attachments()
@@ -295,17 +298,68 @@ pub fn expiring_certificates(state: &State, now: Timestamp) -> Vec<Alert> {
             served.extend(listener.certificates.iter().map(|tls| (gateway, &listener.host, tls)));
         }
     }
-    served.into_iter().filter_map(alert).collect()
+    // One host stands for all that have the default certificate.
+    let default = state.claimants_with_routes().find_map(|route| {
+        let tls = default_tls(state, route)?;
+        let rule = route
+            .rules()
+            .find(|rule| !rule.is_stream && !has_own_certificate(state, route, rule))?;
+        alert((route, &rule.host, &tls))
+    });
+    served.into_iter().filter_map(alert).chain(default).collect()
+}
+
+fn has_own_certificate(state: &State, route: Claimant<'_>, rule: &IngressRule) -> bool {
+    rule.tls
+        .as_ref()
+        .is_some_and(|tls| secret_version(state, route, &tls.secret).is_some())
+}
+
+/// Returns the status of a rule's own certificate, or of the default certificate if the rule asks for that.
+fn rule_certificate(state: &State, row: Rule<'_>, now: Timestamp) -> Option<CertificateSummary> {
+    if !row.ingress.asks_for_certificate() {
+        return None;
+    }
+    let is_missing = !has_own_certificate(state, row.route, row.ingress);
+    Some(match (&row.ingress.tls, default_tls(state, row.route)) {
+        (Some(own), Some(default)) if is_missing && own.acme.is_none() => {
+            let mut summary = certificate(state, row.route, &default, now);
+            if summary.expires_at_ms.is_some_and(|at| at > now.millis()) {
+                let reason = format!(
+                    "secret {} does not exist, so the default certificate is served",
+                    own.secret.source
+                );
+                summary.status = Some(Status::new(Degraded, "default", reason).message());
+            }
+            summary
+        }
+        (Some(own), _) => certificate(state, row.route, own, now),
+        (None, Some(default)) => certificate(state, row.route, &default, now),
+        (None, None) => CertificateSummary {
+            status: Some(Status::new(Failed, "missing", NO_DEFAULT_CERTIFICATE).message()),
+            ..CertificateSummary::default()
+        },
+    })
 }
 
 /// Returns the status of a certificate of a route, service or gateway.
 pub fn certificate(state: &State, route: Claimant<'_>, tls: &IngressTls, now: Timestamp) -> CertificateSummary {
     let record = secret_version(state, route, &tls.secret).and_then(|id| state.data(id));
-    let validity = record.and_then(|record| Validity::from_pem(&String::from_utf8_lossy(&record.bundle())).ok());
+    // In the bundle, the `ca.crt` that cert-manager adds would come first.
+    let chain = record.map(|record| {
+        record
+            .data
+            .get("tls.crt")
+            .map_or_else(|| record.bundle(), |chain| chain.0.clone())
+    });
+    let validity = chain.and_then(|chain| Validity::from_pem(&String::from_utf8_lossy(&chain)).ok());
     let expires_at = validity.map(|validity| validity.not_after);
     let is_acme = tls.acme.is_some();
     let order = route.certificates().filter(|order| is_acme && order.failures > 0);
-    let secret = &tls.secret.source;
+    let secret = match &tls.secret.namespace {
+        Some(namespace) if namespace != route.namespace => format!("{namespace}/{}", tls.secret.source),
+        Some(_) | None => tls.secret.source.to_string(),
+    };
     let status = match (expires_at, order) {
         (Some(at), _) if at <= now => Status::new(Failed, "expired", "the certificate has expired"),
         (Some(_), Some(order)) => Status::new(Degraded, "order failed", order.reason.as_str()),

@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::net::IpAddr;
 
 use gantry_kube_translate::gateway::{listener_failure, unattached_routes};
-use gantry_leader::dispatch::{Overlaps, is_ingress_unserved, listeners, service_rules};
+use gantry_leader::dispatch::{Overlaps, default_tls, is_ingress_unserved, listeners, secret_version, service_rules};
 use gantry_model::resource::{Attachment, Kind, Listener, ListenerProtocol};
 use gantry_model::spec::{
     HostPattern, IngressRule, Meter, Mismatch, PlainRequest, Precedence, Protocol, REQUEST_STEPS_MAX, Scheme,
@@ -21,7 +21,7 @@ use gantry_state::{Claimant, Source, State};
 use hyper::{Method, Uri};
 
 use super::reader::{Namespaces, Reader};
-use super::routes::certificate;
+use super::routes::{NO_DEFAULT_CERTIFICATE, certificate};
 use super::status::Status;
 use super::url_steps::{Handling, Visit};
 use super::window::count;
@@ -522,7 +522,11 @@ impl<'a> Search<'a> {
         let of_listener = listener
             .into_iter()
             .flat_map(|(gateway, listener)| listener.certificates.iter().map(move |tls| (gateway, tls)));
-        let mut reason = "no certificate is configured for this host".to_string();
+        let default = default_tls(reader.state, winner.owner);
+        let mut reason = match winner.rule.filters.wants_default_certificate {
+            true => NO_DEFAULT_CERTIFICATE.to_string(),
+            false => "no certificate is configured for this host".to_string(),
+        };
         let mut describe = |namespace: &str, cause: String| {
             if readable.contains(namespace) {
                 reason = cause;
@@ -535,7 +539,14 @@ impl<'a> Search<'a> {
         if let Some((namespace, cause)) = failure.filter(|_| winner.is_attached()) {
             describe(namespace, cause);
         }
-        for (owner, tls) in of_rules.chain(of_listener) {
+        let mut served: Vec<_> = of_rules.chain(of_listener).collect();
+        if served
+            .iter()
+            .all(|(owner, tls)| secret_version(reader.state, *owner, &tls.secret).is_none())
+        {
+            served.extend(default.as_ref().map(|tls| (winner.owner, tls)));
+        }
+        for (owner, tls) in served {
             let summary = certificate(reader.state, owner, tls, reader.env.now());
             if summary.expires_at_ms.is_some_and(|at| at > reader.env.now().millis()) {
                 return None;

@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use gantry_leader::dispatch::{EndpointStatus, PortFault};
 use gantry_model::plural;
 use gantry_model::spec::{
-    HeaderChanges, HttpRequest, IngressRule, PathRewrite, PlainRequest, Protocol, REQUEST_STEPS_MAX, Scheme,
-    StepBudget, UpstreamProtocol, WeightedBackend, WorkError,
+    HeaderChanges, HostPattern, HttpRequest, IngressRule, PathRewrite, PlainRequest, Protocol, REQUEST_STEPS_MAX,
+    Scheme, StepBudget, UpstreamProtocol, WeightedBackend, WorkError,
 };
 use gantry_proto::api::SummaryCondition::{Degraded, Failed, Healthy};
 use gantry_state::{Claimant, State};
@@ -92,7 +92,12 @@ impl<'a> Handling<'a> {
             let status = filters.fixed_response.as_ref().map_or(500, |response| response.status);
             return Status::new(Failed, "refused", format!("status {status}: {reason}"));
         }
-        if filters.requires_https && self.visit.scheme == Some(Scheme::Http) {
+        let is_challenge = self.owner.attachments().is_empty() && self.rule.solves_challenge(request);
+        let requires_https = filters.requires_https || (filters.prefers_https && !self.tls_rules().is_empty());
+        if is_challenge {
+            self.steps
+                .push("exempts the ACME challenge from the redirect to HTTPS and from authentication".to_string());
+        } else if requires_https && self.visit.scheme == Some(Scheme::Http) {
             let target = self.visit.with_query(&request.path);
             return redirected(
                 filters.https_status_for(&request.method),
@@ -115,7 +120,9 @@ impl<'a> Handling<'a> {
                 return Status::new(Healthy, "answered", "the ingress answers the preflight request");
             }
         }
-        self.authenticate();
+        if !is_challenge {
+            self.authenticate();
+        }
         self.serve()
             .unwrap_or_else(|error| Status::new(Failed, "rejected", format!("status 400: {error}")))
     }
@@ -128,6 +135,25 @@ impl<'a> Handling<'a> {
         }
         self.change()?;
         Ok(self.forward())
+    }
+
+    /// Returns the most specific rules of the namespace that ask for a certificate for the host.
+    fn tls_rules(&self) -> Vec<&'a IngressRule> {
+        let mut found = Vec::new();
+        for host in HostPattern::all_matching(&self.visit.request.host) {
+            if !found.is_empty() || host == HostPattern::Any || !self.owner.attachments().is_empty() {
+                break;
+            }
+            let owners = self.state.claimants_of_host(&host);
+            for owner in owners.filter(|owner| owner.namespace == self.owner.namespace) {
+                found.extend(
+                    owner
+                        .default_rules()
+                        .filter(|rule| rule.host == host && rule.asks_for_certificate()),
+                );
+            }
+        }
+        found
     }
 
     fn admit(&mut self) {
@@ -275,7 +301,8 @@ impl<'a> Handling<'a> {
         }
         self.steps
             .extend(header_changes("response", &rule.filters.response_headers));
-        if rule.filters.hsts.is_some() && self.visit.scheme == Some(Scheme::Https) {
+        let has_hsts = rule.filters.hsts.is_some() || self.tls_rules().iter().any(|other| other.filters.hsts.is_some());
+        if has_hsts && self.visit.scheme == Some(Scheme::Https) {
             self.steps
                 .push("sets the response header Strict-Transport-Security".to_string());
         }

@@ -4,8 +4,9 @@
 
 use gantry_model::event::Event;
 use gantry_model::object::{
-    BlobRef, ClusterConfig, Consolidation, ConsolidationRun, IdentityRecord, ImageRecord, IngressNodes, ManifestKind,
-    ManifestMetadata, RegistryAction, RegistryToken, RepositoryPattern, Role, TagRecord, TokenRecord,
+    BlobRef, ClusterConfig, Consolidation, ConsolidationRun, DefaultCertificate, IdentityRecord, ImageRecord,
+    IngressNodes, ManifestKind, ManifestMetadata, RegistryAction, RegistryToken, RepositoryPattern, Role, TagRecord,
+    TokenRecord,
 };
 use gantry_model::resource::UserRef;
 use gantry_model::{Encryption, ObjectKind, ObjectRef, ReplicaRef, Timestamp};
@@ -73,6 +74,7 @@ message! { RegistryToken => api::RegistryToken {
 } except { secret_sha256: String::new() } }
 
 message! { ClusterConfig => api::ClusterConfig }
+message! { DefaultCertificate => api::DefaultCertificate }
 
 message! { Consolidation => api::Consolidation }
 

@@ -96,7 +96,7 @@ fn cells(
         path(rule),
         qualified.to_string(),
         rule.action(name),
-        secret.unwrap_or_else(|| "-".to_string()),
+        secret.unwrap_or_else(|| if rule.asks_for_certificate() { "default" } else { "-" }.to_string()),
         gateways(attachments),
         rule.sticky.as_ref().map_or("-", |cookie| &cookie.name).to_string(),
         rule.timeout.to_string(),

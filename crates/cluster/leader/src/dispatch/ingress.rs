@@ -6,6 +6,7 @@ use gantry_model::object::{IngressNodes, Replica, Rollout, RolloutKind, RolloutS
 use gantry_model::spec::{IngressRule, RolloutStrategy, WeightedBackend};
 use gantry_state::{Change, Claimant, Frontend, Object, State};
 
+use super::default_certificate;
 use super::routes::resolve_backends;
 
 /// Returns a frontend's ingress configuration, or `None` if no rule leads to it.
@@ -20,6 +21,7 @@ pub fn of(state: &State, frontend: Frontend<'_>) -> Option<FrontendIngress> {
     for rule in &mut rules {
         resolve_backends(state, &service.namespace, rule);
     }
+    default_certificate::fill_in(state, Claimant::from(service), &mut rules);
     let challenges = service.certificates.challenges.iter();
     Some(FrontendIngress {
         rules,

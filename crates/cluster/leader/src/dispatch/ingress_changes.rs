@@ -9,6 +9,7 @@ use gantry_model::assignment::AssignmentKey;
 use gantry_model::object::DataRecord;
 use gantry_state::{Change, Claimant, Frontend, Object, State};
 
+use super::default_certificate;
 use super::ingress_index::{IngressIndex, key_of};
 use super::overlaps::twins;
 use super::routes::secret_version;
@@ -37,6 +38,29 @@ impl IngressChanges {
         if sides.iter().any(Option::is_some) {
             self.note_rules(states, index, sides);
             self.note_frontend(states, sides.map(|side| side?.frontend()));
+        }
+    }
+
+    /// Notes the users of the default certificate, if the batch has renewed it or changed its setting.
+    pub fn note_default_certificate(&mut self, states: [&State; 2]) {
+        let settings = states.map(default_certificate::setting);
+        let versions = states.map(default_certificate::version);
+        if settings[0] == settings[1] && versions[0] == versions[1] {
+            return;
+        }
+        self.secrets
+            .extend(versions.into_iter().flatten().map(AssignmentKey::Data));
+        for claimant in states[1].all_claimants() {
+            let is_allowed = settings
+                .iter()
+                .flatten()
+                .any(|setting| setting.allows(claimant.namespace));
+            if is_allowed && claimant.live_rules().next().is_some() {
+                match key_of(claimant) {
+                    Some(key) => self.stored.insert(key),
+                    None => self.services.insert(claimant.id),
+                };
+            }
         }
     }
 
@@ -130,7 +154,9 @@ mod tests {
     use std::collections::BTreeMap;
 
     use gantry_model::id_map::mix;
-    use gantry_model::object::{LABEL_INGRESS, Node, NodeFacts, Service};
+    use gantry_model::object::{
+        ClusterConfig, ClusterRecord, LABEL_INGRESS, Node, NodeFacts, RootCertificate, Service,
+    };
     use gantry_model::resource::{DataObject, Resource, Spec};
     use gantry_model::{DataId, NodeId, Timestamp};
     use gantry_state::{Key, Op, Outcome, Transaction};
@@ -147,6 +173,30 @@ mod tests {
             "joined_at": 0, "facts": NodeFacts::default(), "labels": { LABEL_INGRESS: runs_ingress.to_string() },
         });
         Op::put(from_value::<Node>(node).expect("a node"))
+    }
+
+    /// Makes one of the secrets the default certificate.
+    fn share(secret: u64, allows_all: bool) -> Op {
+        let setting = json!({
+            "namespace": "shop", "secret": format!("o{secret}"), "allowed_namespaces": [], "allows_all": allows_all,
+        });
+        Op::put(Object::from(ClusterRecord {
+            name: "test".to_string(),
+            created_at: Timestamp(1),
+            keys: Default::default(),
+            root: RootCertificate {
+                certificate_pem: String::new(),
+                key_pem: String::new(),
+            },
+            config: ClusterConfig {
+                default_certificate: Some(from_value(setting).expect("a setting")),
+                ..ClusterConfig::default()
+            },
+            subnets_allocated: 0,
+            last_backup_at: None,
+            recovery: None,
+            tunnels: Default::default(),
+        }))
     }
 
     /// Writes a service whose rule names another frontend, and may have a password.
@@ -173,6 +223,7 @@ mod tests {
         let parse = |spec: Value| from_value::<Spec>(spec).expect("a spec");
         let tls = json!({ "secret": { "source": format!("o{}", choose(3)) } });
         let spec = match choose(9) {
+            0 if choose(3) == 0 => return share(choose(4), choose(3) > 0),
             0 => return node(choose(3) > 0),
             1 | 2 => Spec::Secret(DataObject {
                 version: Some(DataId(index)),
@@ -217,7 +268,7 @@ mod tests {
     #[test]
     fn late_and_batched_deltas_give_only_an_ingress_node_the_current_routes_and_keys() {
         let mut state = State::default();
-        state.apply(1, 1, &Transaction::new(Timestamp(1), vec![node(true)]));
+        state.apply(1, 1, &Transaction::new(Timestamp(1), vec![share(0, true), node(true)]));
         let full = |state: &State| NodeSet::full(state, &mut SharedAssignments::of(state), (HERE, None), 1);
         let mut subscriptions = Subscriptions::of(state.clone());
         subscriptions.open(HERE);

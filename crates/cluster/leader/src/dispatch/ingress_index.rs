@@ -8,6 +8,8 @@ use gantry_model::spec::{DataKind, IngressRule};
 use gantry_model::{DataId, Name, ServiceId};
 use gantry_state::{Change, Claimant, Source, State};
 
+use super::default_certificate;
+
 /// The routes and gateways, and who uses which secret.
 #[derive(Debug, Default)]
 pub struct IngressIndex {
@@ -67,7 +69,7 @@ impl IngressIndex {
         let versions = newest
             .map(|record| record.id)
             .chain(self.pinned.iter().map(|(id, _)| *id));
-        let versions: BTreeSet<DataId> = versions.collect();
+        let versions: BTreeSet<DataId> = versions.chain(default_certificate::version(state)).collect();
         let secrets = versions.into_iter().map(AssignmentKey::Data);
         secrets.chain(self.keys.iter().copied()).collect()
     }
@@ -86,6 +88,7 @@ impl IngressIndex {
         let services = (data.id, ServiceId(0))..=(data.id, ServiceId(u64::MAX));
         let newest = || state.data_named(data.kind, &data.namespace, &data.name);
         self.pinned.range(services).next().is_some()
+            || default_certificate::version(state) == Some(data.id)
             || (self.users(data).next().is_some() && newest().is_some_and(|newest| newest.id == data.id))
     }
 

@@ -7,6 +7,7 @@ mod addresses;
 mod assignment_cache;
 mod assignments;
 mod cache;
+mod default_certificate;
 mod demand;
 mod endpoint_status;
 mod frontends;
@@ -32,6 +33,7 @@ pub(crate) use assignment_cache::SharedAssignments;
 pub use assignment_cache::common_assignment;
 pub use assignments::assigned_state;
 pub use cache::Cache;
+pub use default_certificate::default_tls;
 pub use endpoint_status::EndpointStatus;
 pub use ingress::{
     has_rules as has_ingress_rules, is_unserved as is_ingress_unserved, runs_on as runs_ingress, service_rules,

@@ -9,6 +9,7 @@ use gantry_model::spec::{BackendRef, DataKind, EndpointMode, IngressRule, Protoc
 use gantry_model::{DataId, Name, ServiceId};
 use gantry_state::{Claimant, Frontend, Source, State};
 
+use super::default_certificate;
 use super::overlaps::Overlaps;
 
 /// Returns the assignment of a stored route.
@@ -26,6 +27,7 @@ pub fn route_assignment(state: &State, id: ServiceId) -> Option<RouteAssignment>
             secret.id = secret_version(state, route, secret);
         }
     }
+    default_certificate::fill_in(state, route, &mut rules);
     let challenges = spec.certificates.challenges.iter();
     Some(RouteAssignment {
         id,

@@ -238,6 +238,7 @@ impl Subscriptions {
             }
             fanout.frontends.extend(addresses::affected(&state, change));
         }
+        of_ingress.note_default_certificate([&self.state, &state]);
         of_ingress.stored.iter().for_each(|key| self.shared.invalidate(key));
         // Also for the other nodes, which may start or cease to run the ingress before their next delta.
         fanout

@@ -319,7 +319,10 @@ fn withholds_ingress_keys(state: &State) -> bool {
         .cluster()
         .is_some_and(|cluster| cluster.config.ingress_nodes == IngressNodes::Auto);
     let mut secrets = state.all_claimants().flat_map(Claimant::secrets);
-    is_auto && state.nodes().next().is_some() && secrets.next().is_some()
+    let has_default = state
+        .cluster()
+        .is_some_and(|cluster| cluster.config.default_certificate.is_some());
+    is_auto && state.nodes().next().is_some() && (has_default || secrets.next().is_some())
 }
 
 fn cluster(state: &State) -> Result<&ClusterRecord, ApiError> {

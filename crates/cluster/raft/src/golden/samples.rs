@@ -327,6 +327,9 @@ fn cluster() -> ClusterRecord {
     cluster.config.election_timeout = Some(DurationMs::secs(1));
     cluster.config.previous_lease = Some(DurationMs::secs(60));
     cluster.config.consolidation.run = Some(Default::default());
+    let certificate =
+        json!({ "namespace": "edge", "secret": "wildcard", "allowed_namespaces": ["shop"], "allows_all": false });
+    cluster.config.default_certificate = Some(serde_json::from_value(certificate).expect("a default certificate"));
     cluster.last_backup_at = Some(AT);
     cluster.recovery = Some(record(json!({
         "at": AT, "former_servers": [[ServerId(2), "192.0.2.2:7600"]], "hold": { "reason": "ahead", "is_confirmed": true },

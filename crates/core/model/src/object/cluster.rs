@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterKeys, Consolidation, IngressNodes, KeyPolicy, Recovery, RootCertificate};
+use super::{ClusterKeys, Consolidation, DefaultCertificate, IngressNodes, KeyPolicy, Recovery, RootCertificate};
 use crate::net::{AddressRange, Ipv4Net};
 use crate::spec::{Rebalance, Strategy};
 use crate::version::ClusterVersion;
@@ -119,6 +119,9 @@ pub struct ClusterConfig {
     /// Which nodes run the HTTP ingress and receive its TLS keys.
     #[serde(default)]
     pub ingress_nodes: IngressNodes,
+    /// The certificate for the hosts that have none of their own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default_certificate: Option<Box<DefaultCertificate>>,
     /// Which traffic between nodes is encrypted.
     #[serde(default)]
     pub encryption: Encryption,
@@ -196,13 +199,17 @@ impl ClusterConfig {
 
     /// The settings that `cluster update` changes, by the names of its options.
     #[must_use]
-    pub fn changeable(&self) -> [(&'static str, String); 15] {
+    pub fn changeable(&self) -> [(&'static str, String); 16] {
         let allowed: Vec<String> = self.allowed_addresses.iter().map(ToString::to_string).collect();
         let allowed = if allowed.is_empty() {
             "none".to_string()
         } else {
             allowed.join(",")
         };
+        let certificate = self
+            .default_certificate
+            .as_ref()
+            .map_or_else(|| "none".to_string(), ToString::to_string);
         let consolidate = if self.consolidation.enabled { "on" } else { "off" };
         [
             ("placement", self.placement.to_string()),
@@ -211,6 +218,7 @@ impl ClusterConfig {
             ("headroom", self.consolidation.headroom.to_string()),
             ("image-copies", self.image_copies.to_string()),
             ("ingress-nodes", self.ingress_nodes.to_string()),
+            ("default-tls", certificate),
             ("allow-address", allowed),
             ("replica-pools", pools::list(&self.replica_pools)),
             ("service-pools", pools::list(&self.service_pools)),
@@ -257,6 +265,7 @@ impl Default for ClusterConfig {
             consolidation: Consolidation::default(),
             image_copies: image_copies_default(),
             ingress_nodes: IngressNodes::default(),
+            default_certificate: None,
             encryption: Encryption::default(),
             tunnel_key_lifetime: tunnel_key_lifetime_default(),
             max_token_ttl: max_token_ttl_default(),

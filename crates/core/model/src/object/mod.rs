@@ -3,6 +3,7 @@
 mod cluster;
 mod condition;
 mod data;
+mod default_certificate;
 mod identity;
 mod image;
 mod ingress_nodes;
@@ -38,6 +39,7 @@ pub use cluster::{
 };
 pub use condition::{NODE_CONDITIONS_MAX, NodeCondition, NodeFault, PortConflict};
 pub use data::DataRecord;
+pub use default_certificate::DefaultCertificate;
 pub use identity::{IdentityRecord, Revocation, RevocationList};
 pub use image::{BlobRef, ImageRecord, LocalImage, ManifestKind, ManifestMetadata, TagRecord};
 pub use ingress_nodes::IngressNodes;

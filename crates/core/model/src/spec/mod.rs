@@ -75,7 +75,8 @@ pub use ingress::{
     Meter, Mirror, Mismatch, PAGE_BYTES_MAX, PathPattern, PathRewrite, PatternError, PlainRequest, Precedence,
     Protections, ProxyConventions, REDIRECT_STATUSES, REQUEST_STEPS_MAX, RateLimit, Redirect, RegexError, RegexScope,
     ResolvedBackend, RuleSource, SameSite, Scheme, SecretRef, StepBudget, StickyCookie, SubjectAltName,
-    UnknownEncoding, UpstreamProtocol, UrlRedirect, ValueMatch, WeightedBackend, WorkError, compile_regex,
+    UnknownEncoding, UpstreamProtocol, UrlRedirect, ValueMatch, WeightedBackend, WorkError, challenge_token,
+    compile_regex,
 };
 pub use job::{
     CONDITION_DISRUPTED, ConditionPattern, FailureEffect, FailureRule, IndexRange, JobSpec, OneOff, SuccessRule,

@@ -78,6 +78,12 @@ impl IngressRoutes {
         self.backends(at.key("backends"), rule);
         self.protections(at.key("protections"), &rule.protections);
         self.filters(at.key("filters"), &rule.filters, &rule.path);
+        if self.is_attached && (rule.filters.wants_default_certificate || rule.filters.prefers_https) {
+            at.key("filters").reject_with(
+                "wants_default_certificate and prefers_https are not used by a gateway",
+                "add a certificate to the listener, and set requires_https",
+            );
+        }
         if let Some(tls) = &rule.tls {
             if self.is_attached {
                 at.key("tls")

@@ -61,6 +61,10 @@ impl ClusterRecord {
             at.key("service_pools").count(config.service_pools.len(), POOLS_MAX);
             at.key("floating_pool")
                 .count(config.floating_pool.len(), FLOATING_ADDRESSES_MAX);
+            if let Some(certificate) = &config.default_certificate {
+                at.key("default_certificate")
+                    .count(certificate.allowed_namespaces.len(), crate::limits::RULES_MAX);
+            }
             at.key("allowed_addresses")
                 .list(&config.allowed_addresses, crate::limits::RULES_MAX, |_, _| {});
         })

@@ -18,6 +18,7 @@ use super::scalar::{boolean, duration, integer, name, non_empty_text, parsed, sc
 use super::{Context, data, keys};
 use crate::yaml::cursor::Cursor;
 use crate::yaml::support::Key;
+use crate::yaml::tree::Value;
 
 /// The fields of a rule whose keys have other names.
 const RENAMED: &[(&str, &str)] = &[
@@ -125,7 +126,11 @@ fn rule(at: &Cursor<'_>, service_name: &Name, spec: &ServiceSpec, context: &Cont
     rule.conventions.keeps_raw_path = at.read("raw_path", boolean).unwrap_or_default();
     rule.conventions.sets_request_id = at.read("request_id", boolean).unwrap_or_default();
     rule.is_stream = at.read("passthrough", boolean).unwrap_or_default();
-    rule.tls = at.read("tls", |at| tls(at, &rule.host, context));
+    if at.get("tls").is_some_and(|at| names_default_certificate(&at)) {
+        rule.filters.wants_default_certificate = true;
+    } else {
+        rule.tls = at.read("tls", |at| tls(at, &rule.host, context));
+    }
     rule.sticky = at.read("sticky", |at| sticky(at, service_name));
     rule.request_timeout = at.read("request_timeout", duration);
     rule.backend_timeout = at.read("backend_timeout", duration);
@@ -135,10 +140,10 @@ fn rule(at: &Cursor<'_>, service_name: &Name, spec: &ServiceSpec, context: &Cont
         .and_then(|retries| u32::try_from(retries).ok())
         .unwrap_or(INGRESS_RETRIES);
     rule.body_max = at.read("body_max", parsed);
-    if rule.filters.requires_https && rule.tls.is_none() {
+    if rule.filters.requires_https && !rule.asks_for_certificate() {
         at.warn_with(
             "this rule redirects to HTTPS but has no certificate",
-            "add `tls: {secret: NAME}`",
+            "add `tls: {secret: NAME}` or `tls: default`",
         );
     }
     for (warning, remedy) in rule.warnings() {
@@ -187,6 +192,10 @@ pub(crate) fn only_port(at: &Cursor<'_>, spec: &ServiceSpec) -> Option<u16> {
         "specify the port that the program listens on inside the container",
     );
     None
+}
+
+fn names_default_certificate(at: &Cursor<'_>) -> bool {
+    matches!(&at.node.value, Value::Scalar(scalar) if scalar.text.trim() == "default")
 }
 
 fn tls(at: &Cursor<'_>, host: &HostPattern, context: &Context<'_>) -> Option<IngressTls> {

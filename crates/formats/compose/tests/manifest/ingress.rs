@@ -83,6 +83,26 @@ fn raw_paths_and_request_ids_are_opt_in() {
 }
 
 #[test]
+fn the_default_certificate_and_hsts_are_read() {
+    let read = |hsts: &str| {
+        rules(&format!(
+            "x-gantry: {{ingress: {{host: a, port: 1, tls: default, redirect: https, hsts: {hsts}}}}}"
+        ))
+    };
+    for (written, expected) in [
+        ("true", Some("max-age=31536000")),
+        ("false", None),
+        ("'max-age=1; preload'", Some("max-age=1; preload")),
+    ] {
+        let (rules, diagnostics) = read(written);
+        assert_eq!(diagnostics, Vec::<String>::new());
+        assert!(rules[0].tls.is_none() && rules[0].filters.wants_default_certificate);
+        assert_eq!(rules[0].filters.hsts.as_deref(), expected);
+    }
+    assert!(read("1y").1.concat().contains("invalid HSTS policy"));
+}
+
+#[test]
 fn conditions_filters_and_protections_are_read() {
     let (rules, diagnostics) = rules(
         "x-gantry:

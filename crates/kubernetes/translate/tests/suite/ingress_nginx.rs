@@ -92,6 +92,64 @@ fn outcome(cluster: &Cluster, url: &str, headers: &[(&str, &str)]) -> String {
 }
 
 #[test]
+fn tls_without_a_secret_asks_for_the_default_certificate_and_serves_no_plain_text() {
+    let mut cluster = with("Prefix /", &[]);
+    cluster.apply(
+        "Ingress/web",
+        "spec: {ingressClassName: nginx, tls: [{hosts: [shop.test]}]}",
+    );
+    cluster.assert_warned("no default certificate for shop.test");
+    let rule = rules(&cluster).remove(0);
+    assert!(rule.filters.wants_default_certificate && rule.filters.requires_https);
+    assert_eq!(
+        rule.filters.hsts.as_deref(),
+        Some("max-age=31536000; includeSubDomains")
+    );
+}
+
+#[test]
+fn an_ingress_without_tls_follows_its_host_unless_it_opts_out() {
+    for (annotation, expected) in [("use-regex", true), ("ssl-redirect", false)] {
+        let rule = rules(&with("Prefix /api", &[(annotation, "false")])).remove(0);
+        assert_eq!(
+            (rule.filters.prefers_https, rule.filters.requires_https),
+            (expected, false)
+        );
+    }
+}
+
+#[test]
+fn an_ingress_without_paths_keeps_its_certificate() {
+    let mut cluster = Cluster::new();
+    cluster.apply(
+        "Ingress/web",
+        "spec: {rules: [{host: shop.test}], tls: [{hosts: [shop.test], secretName: shop}]}",
+    );
+    assert!(rules(&cluster)[0].tls.is_some());
+    assert_eq!(outcome(&cluster, "shop.test/", &[]), "404");
+}
+
+#[test]
+fn a_challenge_that_cert_manager_adds_reaches_its_solver() {
+    let path = "/.well-known/acme-challenge/token";
+    let request = PlainRequest {
+        path: path.to_string(),
+        method: "GET".to_string(),
+        ..PlainRequest::default()
+    };
+    for kind in ["Exact", "Prefix", "ImplementationSpecific"] {
+        for annotation in [("rewrite-target", "/"), ("permanent-redirect", "https://b.test/")] {
+            let cluster = with(&format!("{kind} {path}"), &[annotation]);
+            assert!(rules(&cluster)[0].solves_challenge(&request), "{kind} {annotation:?}");
+            assert_eq!(
+                outcome(&cluster, &format!("shop.test{path}"), &[]),
+                format!("web:80*1 {path}")
+            );
+        }
+    }
+}
+
+#[test]
 fn paths_are_matched_rewritten_and_redirected_as_in_nginx() {
     let captures = "ImplementationSpecific /app(/|$)(.*)";
     for (path, annotation, url, expected) in [

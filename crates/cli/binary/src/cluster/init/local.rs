@@ -155,6 +155,7 @@ fn initialize(global: &Global, args: &InitArgs) -> Outcome {
             consolidation: Default::default(),
             image_copies: args.image_copies,
             ingress_nodes: args.ingress_nodes,
+            default_certificate: None,
             encryption: args.encryption,
             tunnel_key_lifetime: args.tunnel_key_lifetime,
             max_token_ttl: ClusterConfig::default().max_token_ttl,

@@ -93,6 +93,12 @@ pub struct UpdateArgs {
     /// labeled (gantry.ingress=true)
     #[arg(long, value_name = "NODES")]
     ingress_nodes: Option<IngressNodes>,
+    /// Default certificate for ingress hosts without their own: a secret as NAMESPACE/NAME, or none
+    #[arg(long, value_name = "SECRET")]
+    default_tls: Option<String>,
+    /// Namespaces that may use the default certificate, separated by commas, or '*' for all
+    #[arg(long, value_name = "NAMESPACES", value_delimiter = ',', requires = "default_tls")]
+    default_tls_for: Vec<String>,
     /// Let pulls, builds, backups, webhooks and ACME connect to a loopback, link-local, node or pool address: IP, IP:PORT or a CIDR
     #[arg(long, value_name = "ADDRESS")]
     allow_address: Vec<AddressRange>,
@@ -257,6 +263,8 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
         version: args.cluster_version,
         image_copies: args.image_copies,
         ingress_nodes: args.ingress_nodes.as_ref().map(Convert::to_proto),
+        default_certificate: args.default_tls.clone(),
+        default_certificate_namespaces: args.default_tls_for.clone(),
         allow_addresses: args.allow_address.iter().map(ToString::to_string).collect(),
         disallow_addresses: args.disallow_address.iter().map(ToString::to_string).collect(),
         add_replica_pools: args.add_replica_pool.iter().map(ToString::to_string).collect(),

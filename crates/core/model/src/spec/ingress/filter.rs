@@ -60,7 +60,8 @@ pub struct Filters {
     /// Changes of the response's headers.
     #[serde(skip_serializing_if = "is_default")]
     pub response_headers: HeaderChanges,
-    /// The value of `Strict-Transport-Security`, which only responses over HTTPS get (RFC 6797, 7.2).
+    /// The value of `Strict-Transport-Security`, which only responses over HTTPS get (RFC 6797, 7.2). If the rule asks for a
+    /// certificate, the other rules of its namespace for the host inherit the value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hsts: Option<String>,
     /// The backends that get copies of the changed request.

@@ -4,6 +4,7 @@
 
 mod affinity;
 mod backend;
+mod challenge;
 mod compression;
 mod conventions;
 mod expression;
@@ -26,6 +27,7 @@ pub use backend::{
     BACKEND_WEIGHT_MAX, BackendRef, BackendTls, BackendTrust, HeaderChanges, Mirror, ResolvedBackend, SubjectAltName,
     UpstreamProtocol, WeightedBackend,
 };
+pub use challenge::challenge_token;
 pub use compression::{Compression, ContentEncoding, UnknownEncoding};
 pub use conventions::ProxyConventions;
 pub use expression::{Expression, RegexError, RegexScope, compile_regex};
@@ -229,6 +231,12 @@ impl IngressRule {
             ));
         }
         warnings
+    }
+
+    /// Returns whether its author has asked for TLS. Other rules may get the default certificate too, but cause no redirect.
+    #[must_use]
+    pub fn asks_for_certificate(&self) -> bool {
+        self.filters.wants_default_certificate || self.tls.as_ref().is_some_and(|tls| !tls.is_cluster_default())
     }
 
     /// Returns the backend that is the service with this rule. A rule has at most one.

@@ -47,6 +47,12 @@ impl IngressTls {
         })
     }
 
+    /// Returns whether the certificate of a rule is the cluster's default. Only the dispatcher can give that secret a namespace.
+    #[must_use]
+    pub const fn is_cluster_default(&self) -> bool {
+        self.secret.namespace.is_some()
+    }
+
     /// Returns the secret of the DNS provider, which the ingress does not get.
     #[must_use]
     pub fn dns_secret(&self) -> Option<&Name> {

@@ -12,6 +12,9 @@ const SCHEMES: &[(&str, Scheme)] = &[("http", Scheme::Http), ("https", Scheme::H
 /// The default status of a redirect, which preserves the method and body.
 const PERMANENT_REDIRECT: u16 = 308;
 
+/// The value for `hsts: true`: one year. Subdomains are not included, because they may belong to others.
+const HSTS: &str = "max-age=31536000";
+
 /// Reads the filters of a rule, except mirrors.
 pub(super) fn read(rule: &Cursor<'_>) -> Filters {
     let mut filters = Filters {
@@ -19,6 +22,7 @@ pub(super) fn read(rule: &Cursor<'_>) -> Filters {
         response_headers: rule.read_or_default("response_headers", header_changes),
         compression: rule.read("compress", super::compression::read),
         cors: rule.read("cors", cors),
+        hsts: rule.read("hsts", hsts),
         ..Filters::default()
     };
     if let Some(at) = rule.get("redirect") {
@@ -31,6 +35,26 @@ pub(super) fn read(rule: &Cursor<'_>) -> Filters {
         filters.rewrite_path = path_rewrite(&at);
     }
     filters
+}
+
+/// Reads a boolean, or the value of `Strict-Transport-Security`.
+fn hsts(at: &Cursor<'_>) -> Option<String> {
+    let value = scalar(at)?.text.trim();
+    if value.bytes().all(|byte| byte.is_ascii_alphabetic()) {
+        return boolean(at)?.then(|| HSTS.to_string());
+    }
+    let lower = value.to_ascii_lowercase();
+    let mut directives = lower.split(';').map(str::trim);
+    let age = directives.next().and_then(|first| first.strip_prefix("max-age="));
+    let are_known = directives.all(|directive| matches!(directive, "includesubdomains" | "preload" | ""));
+    if !are_known || age.is_none_or(|seconds| seconds.parse::<u64>().is_err()) {
+        at.error_with(
+            format!("invalid HSTS policy '{value}'"),
+            "use true, or a value such as `max-age=86400; includeSubDomains`",
+        );
+        return None;
+    }
+    Some(value.to_string())
 }
 
 /// Reads `https`, an origin, or a mapping.

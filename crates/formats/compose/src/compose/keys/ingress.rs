@@ -21,6 +21,7 @@ pub(crate) const INGRESS: &[Key] = &[
     ("backends", Supported),
     ("backend_tls", Supported),
     ("mirror", Supported),
+    ("hsts", Supported),
     ("passthrough", Supported),
     ("rewrite", Supported),
     ("raw_path", Supported),

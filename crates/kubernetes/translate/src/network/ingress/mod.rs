@@ -5,6 +5,7 @@
 mod annotations;
 mod canary;
 mod compression;
+mod https;
 mod overridden;
 mod protections;
 mod rules;

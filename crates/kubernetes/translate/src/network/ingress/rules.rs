@@ -9,12 +9,13 @@ use gantry_model::Name;
 use gantry_model::cluster_network::is_cluster_name;
 use gantry_model::spec::{
     BackendRef, HostPattern, IngressRule, IngressTls, PathPattern, PathRewrite, Protocol, RegexError, RegexScope,
-    SecretRef, UpstreamProtocol, UrlRedirect, WeightedBackend, compile_regex,
+    SecretRef, UpstreamProtocol, UrlRedirect, WeightedBackend, challenge_token, compile_regex,
 };
 use gantry_state::State;
 use serde_json::Value;
 
 use super::canary::Canary;
+use super::https;
 use super::settings::{Settings, URL_PARTS};
 use crate::network::service_view;
 use crate::pod::network::number;
@@ -22,6 +23,9 @@ use crate::{ObjectKey, acme, document};
 
 /// The port of a rule for a named port of a Service that does not exist.
 const PORT_UNKNOWN: u16 = 80;
+
+/// The path of the rule for a host that has a certificate but no paths.
+const CERTIFICATE_PATH: &str = "/.well-known/gantry-certificate";
 
 /// The characters that make an `ImplementationSpecific` path a regular expression without an annotation. ingress-nginx also applies the
 /// annotation of another Ingress with the same host.
@@ -140,6 +144,7 @@ impl Translation<'_> {
             }
             self.add_www_redirect(host, &hosts)?;
             self.add_passthrough(host)?;
+            self.add_certificate_rule(host)?;
         }
         Ok(())
     }
@@ -156,11 +161,9 @@ impl Translation<'_> {
             ..settings.template.clone()
         };
         if !settings.passes_tls_through {
-            rule.tls = self.tls(host)?;
+            self.set_certificate(&mut rule)?;
         }
-        if settings.redirects_to_https && (rule.tls.is_some() || settings.passes_tls_through) {
-            rule.filters.requires_https = true;
-        }
+        https::secure(&mut rule, settings);
         Ok(Some(rule))
     }
 
@@ -192,6 +195,12 @@ impl Translation<'_> {
                     replacement: target.clone(),
                 });
             }
+        }
+        // cert-manager adds such a path to an Ingress whose annotations are meant for the application.
+        if challenge_token(text).is_some() {
+            rule.filters.rewrite_path = None;
+            rule.filters.forwards_prefix = false;
+            rule.filters.url_redirects.clear();
         }
         let at = format!("{at}.backend");
         rule.backends = vec![self.backend(&at, &path["backend"])];
@@ -255,11 +264,26 @@ impl Translation<'_> {
         Ok(())
     }
 
+    /// Keeps the certificate of a host whose paths are all in other Ingresses. Only a rule can have a certificate.
+    fn add_certificate_rule(&mut self, host: &HostPattern) -> Result<(), FieldError> {
+        if *host != HostPattern::Any
+            && !self.rules.iter().any(|rule| rule.host == *host)
+            && let Some(rule) = self.claim(host, PathPattern::Exact(CERTIFICATE_PATH.to_string()))?
+            && rule.asks_for_certificate()
+        {
+            self.add_redirect(rule, "${scheme}://${http_host}/".to_string(), 302);
+        }
+        Ok(())
+    }
+
     /// Adds a rule that only redirects. The rule that it leads to has the protections.
     fn add_redirect(&mut self, claimed: IngressRule, location: String, status: u16) {
         let mut rule = IngressRule::new(claimed.host, claimed.path, None);
         rule.tls = claimed.tls;
         rule.filters.requires_https = claimed.filters.requires_https;
+        rule.filters.prefers_https = claimed.filters.prefers_https;
+        rule.filters.wants_default_certificate = claimed.filters.wants_default_certificate;
+        rule.filters.hsts.clone_from(&claimed.filters.hsts);
         rule.filters.url_redirects.push(UrlRedirect {
             pattern: URL_PARTS.to_string(),
             location,
@@ -341,30 +365,36 @@ impl Translation<'_> {
         ))
     }
 
-    /// Returns the certificate of the entry that lists the host, or else of one without hosts.
-    fn tls(&mut self, host: &HostPattern) -> Result<Option<IngressTls>, FieldError> {
+    /// Gives a rule the certificate of the entry that lists its host, or else of one without hosts.
+    fn set_certificate(&mut self, rule: &mut IngressRule) -> Result<(), FieldError> {
         let entries = self.ingress.items("spec.tls");
-        let text = host.to_string();
-        let listing = self.listed_hosts.iter().find(|(_, pattern)| pattern.matches(&text));
+        let host = rule.host.to_string();
+        let listing = self.listed_hosts.iter().find(|(_, pattern)| pattern.matches(&host));
         let annotations = self.ingress.at("metadata.annotations");
         let unnamed = listing.filter(|(index, _)| entries[*index].text("secretName").is_empty());
         if let Some((index, listed)) = unnamed.filter(|_| acme::is_requested(annotations)) {
             let invalid = |why| FieldError::invalid(format!("spec.tls[{index}].hosts"), &entries[*index]["hosts"], why);
-            return acme::certificate(annotations, listed).map(Some).map_err(invalid);
+            rule.tls = Some(acme::certificate(annotations, listed).map_err(invalid)?);
+            return Ok(());
         }
         let listing = listing.map(|(index, _)| *index);
         let Some(index) = listing.or_else(|| entries.iter().position(|entry| entry.items("hosts").is_empty())) else {
-            return Ok(None);
+            return Ok(());
         };
         let path = format!("spec.tls[{index}].secretName");
         let name = &entries[index]["secretName"];
         if name.text("").is_empty() {
-            self.warnings.push(format!(
-                "{path}: there is no default certificate, so {host} is served over HTTP only"
-            ));
-            return Ok(None);
+            rule.filters.wants_default_certificate = true;
+            if !https::has_default_certificate(self.state, self.ingress.text("metadata.namespace")) {
+                self.warnings.push(format!(
+                    "{path}: the namespace has no default certificate for {host}: name a Secret, or ask an admin to run \
+                     `gantry cluster update --default-tls`"
+                ));
+            }
+            return Ok(());
         }
         let source = Name::new(name.text("")).map_err(|error| FieldError::invalid(path, name, error))?;
-        Ok(Some(IngressTls::from_secret(SecretRef::new(source))))
+        rule.tls = Some(IngressTls::from_secret(SecretRef::new(source)));
+        Ok(())
     }
 }

@@ -2,6 +2,7 @@
 
 mod backends;
 mod fixture;
+mod hosts;
 mod listeners;
 mod pki;
 mod relays;

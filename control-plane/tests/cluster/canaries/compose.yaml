@@ -9,7 +9,7 @@ x-visible:
   labels and taints of nodes:
     [constraints.*, preferences.*.spread, affinities.*.constraint, spread.*.by, within, tolerations.*.key, tolerations.*.value]
   names of methods and headers:
-    [method, remove.*, forward_auth.request_headers.*, forward_auth.response_headers.*, user_header]
+    [method, remove.*, computed_headers.name, forward_auth.request_headers.*, forward_auth.response_headers.*, user_header]
   what every client of the ingress sees: [sticky.cookie, realm, compress.*.*, cors.*.*]
   images: [image, platform]
   hosts and addresses:
@@ -114,6 +114,12 @@ services:
             sign_in: "https://login.example.com/?key=value"
             request_headers: [cookie]
             response_headers: [x-user]
+        - host: computed.test
+          priority: 1
+          skip_rerouted: true
+          computed_headers: {name: x-key, value: value, in: response, append: true}
+          rewrites: {regex: "/|old", replacement: /bot, status: 302, reroute: false}
+          respond: {status: 200, body: value, content_type: text/plain}
         - host: replaced.test
           port: 80
           rewrite: {regex: "/|old", replacement: /bot}

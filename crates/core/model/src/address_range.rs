@@ -85,6 +85,12 @@ pub struct CidrError {
 }
 
 impl Cidr {
+    /// Returns whether the network contains all of another.
+    #[must_use]
+    pub fn covers(&self, other: &Self) -> bool {
+        self.0.contains(&other.0)
+    }
+
     /// Returns whether the network contains the address. An IPv4-mapped address counts as IPv4.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {

@@ -25,6 +25,8 @@ pub(crate) struct Filters {
     rewrite: Option<Rewrite>,
     redirect_path: Option<Rewrite>,
     url_patterns: Vec<Expression>,
+    /// One for each conditional rewrite.
+    pub(crate) rewrite_patterns: Vec<Expression>,
 }
 
 /// A backend that gets copies of some requests.
@@ -123,6 +125,10 @@ impl Filters {
         let redirect_path = spec.redirect.as_ref().and_then(|redirect| redirect.path.as_ref());
         let redirects = spec.url_redirects.iter();
         let url_patterns = redirects.map(|redirect| expression(&redirect.pattern, previous));
+        let rewrite_patterns = spec
+            .rewrites
+            .iter()
+            .map(|rewrite| expression(&rewrite.pattern, previous));
         let rewrite = |spec: &PathRewrite| Rewrite::new(spec, previous);
         Ok(Self {
             request_headers: HeaderEdits::new(&spec.request_headers)?,
@@ -131,6 +137,7 @@ impl Filters {
             mirrors,
             rewrite: spec.rewrite_path.as_ref().map(rewrite).transpose()?,
             redirect_path: redirect_path.map(rewrite).transpose()?,
+            rewrite_patterns: rewrite_patterns.collect::<Result<_, _>>()?,
             url_patterns: url_patterns.collect::<Result<_, _>>()?,
         })
     }
@@ -138,7 +145,10 @@ impl Filters {
     /// Iterates over the regular expressions.
     pub(crate) fn expressions(&self) -> impl Iterator<Item = &Expression> {
         let rewrites = self.rewrite.iter().chain(&self.redirect_path);
-        rewrites.flat_map(|rewrite| &rewrite.regex).chain(&self.url_patterns)
+        rewrites
+            .flat_map(|rewrite| &rewrite.regex)
+            .chain(&self.url_patterns)
+            .chain(&self.rewrite_patterns)
     }
 
     /// Returns the path and query for the backend. Fails if a rewrite has formed a `..` segment, as that of `/files(.*)` to

@@ -21,6 +21,7 @@ use hyper::{HeaderMap, Request, Response, StatusCode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::backends::Backend;
+use crate::computed::{Computed, authority, request_uri};
 use crate::delivery::Delivery;
 use crate::edits::{HeaderEdits, is_hop_by_hop};
 use crate::forward::{ForwardError, subrequest};
@@ -117,6 +118,7 @@ pub(crate) struct Guard<'a> {
     pub(crate) host: &'a str,
     /// The request before any rewrite.
     pub(crate) request: &'a Outgoing<'a>,
+    pub(crate) computed: Option<&'a Computed>,
 }
 
 impl Guard<'_> {
@@ -252,7 +254,10 @@ impl Guard<'_> {
             is_specific && rule.setting.source.namespace == self.rule.setting.source.namespace
         });
         let is_usable = |rule: &Rule| {
-            rule.refusal.is_none() && rule.authentication.is_none() && rule.spec.filters.rewrite_path.is_none()
+            rule.refusal.is_none()
+                && !rule.spec.filters.intercepts()
+                && rule.authentication.is_none()
+                && rule.spec.filters.rewrite_path.is_none()
         };
         match found {
             Some(rule) if is_usable(rule) => Ok(Some(Arc::clone(rule))),
@@ -306,6 +311,10 @@ impl Guard<'_> {
                 headers.extend(value.map(|value| (HeaderName::from_static(name), value)));
             }
         }
+        if let Some(edits) = self.computed.map(|computed| &computed.authentication_headers) {
+            headers.retain(|(name, _)| !edits.removes(name.as_str()));
+            headers.extend(edits.append.iter().cloned());
+        }
         Ok(headers)
     }
 
@@ -354,9 +363,9 @@ impl Guard<'_> {
             expanded += &match name {
                 "scheme" => if request.client_info.is_https { "https" } else { "http" }.to_string(),
                 "host" => self.host.to_string(),
-                "http_host" => self.authority(),
-                "request_uri" => request.target().concat(),
-                "escaped_request_uri" => utf8_percent_encode(&request.target().concat(), ESCAPED).to_string(),
+                "http_host" => authority(request, self.host),
+                "request_uri" => request_uri(request),
+                "escaped_request_uri" => utf8_percent_encode(&request_uri(request), ESCAPED).to_string(),
                 "request_method" => request.parts.method.to_string(),
                 "remote_addr" => request.client_info.address.to_string(),
                 _ => format!("${name}"),
@@ -368,19 +377,6 @@ impl Guard<'_> {
         }
         reserve(self.delivery, expanded.len())?;
         Ok(expanded)
-    }
-
-    /// Returns the host as it was matched, with the client's port. The service may not know that `A.example.com.` is the same host.
-    fn authority(&self) -> String {
-        let original = String::from_utf8_lossy(self.request.original_host());
-        let host = match self.host.contains(':') {
-            true => format!("[{}]", self.host),
-            false => self.host.to_string(),
-        };
-        match original.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok()) {
-            Some(port) => format!("{host}:{port}"),
-            None => host,
-        }
     }
 }
 

@@ -29,6 +29,7 @@ mod certificates;
 mod client;
 mod compressed_body;
 mod compression;
+mod computed;
 mod connection;
 mod context;
 mod conventions;

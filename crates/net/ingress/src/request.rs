@@ -24,6 +24,7 @@ use crate::access_record::{AccessRecord, RequestTrace};
 use crate::backends::Backend;
 use crate::budget::Exceeded;
 use crate::client::Client;
+use crate::computed::{self, Computed, Outcome};
 use crate::delivery::{DeliveredBody, Delivery};
 use crate::edits::HeaderEdits;
 use crate::forward::{ForwardError, Forwarded, Forwarding, History, Policy, forward};
@@ -71,6 +72,7 @@ pub(crate) async fn handle(
         history: History::default(),
         is_mirrored: false,
         earlier_rule: None,
+        rerouted: None,
     };
     let request = &*request;
     let mut open = OpenRequest {
@@ -144,6 +146,8 @@ struct Progress {
     is_mirrored: bool,
     /// The rule that had the request before it started over.
     earlier_rule: Option<Arc<Rule>>,
+    /// The head with which the request starts over, if a rewrite has rerouted it.
+    rerouted: Option<Box<Parts>>,
 }
 
 async fn route(
@@ -185,6 +189,7 @@ async fn route(
             return Ok(text(StatusCode::NOT_FOUND, "no route matches this host and path"));
         };
         adopt_conventions(worker, &rule, &id, &mut request, &mut progress.trace);
+        let computed = Computed::of(&rule, &target, &request, &work)?;
         let matched = Matched {
             worker,
             client,
@@ -194,6 +199,7 @@ async fn route(
             rule: &rule,
             target: &target,
             work: &work,
+            computed: computed.as_deref(),
             request: &request,
         };
         // A request may wait for long, and must then keep only its own rule in memory.
@@ -212,6 +218,9 @@ async fn route(
                     response.headers_mut().insert(STRICT_TRANSPORT_SECURITY, value.clone());
                 }
             }
+            if let Some(computed) = &computed {
+                computed.change_response(&mut response);
+            }
             if let Some(settings) = &rule.spec.filters.compression
                 && let Some(encoding) = compression::negotiate(settings, parts, &mut response)
             {
@@ -223,6 +232,9 @@ async fn route(
         progress.earlier_rule = Some(Arc::clone(&rule));
         progress.trace.stats = None;
         progress.trace.service.clear();
+        if let Some(rerouted) = progress.rerouted.take() {
+            return Box::pin(route(worker, delivery, &rerouted, progress)).await;
+        }
     }
 }
 
@@ -253,6 +265,7 @@ struct Matched<'a> {
     rule: &'a Arc<Rule>,
     target: &'a Target<'a>,
     work: &'a Work<'a>,
+    computed: Option<&'a Computed>,
     /// The request before any rewrite.
     request: &'a Outgoing<'a>,
 }
@@ -265,7 +278,11 @@ impl Matched<'_> {
             return Err(Exceeded::Namespace);
         }
         self.delivery
-            .admit(namespace, self.request.parts, self.rule.header_bytes)
+            .admit(namespace, self.request.parts, self.rule.header_bytes)?;
+        let has_room = self
+            .computed
+            .is_none_or(|computed| self.delivery.grow(computed.bytes as u64));
+        has_room.then_some(()).ok_or(Exceeded::Namespace)
     }
 
     /// Takes the steps that [`gantry_model::spec::IngressRule`] lists. Returns `None` if the request must start over.
@@ -279,6 +296,7 @@ impl Matched<'_> {
             scope: self.scope,
             rule: self.rule,
             work: self.work,
+            computed: self.computed,
             delivery: self.delivery,
             host: self.target.host,
             request: self.request,
@@ -311,7 +329,13 @@ impl Matched<'_> {
     /// Redirects or forwards a request that the protections have admitted with these edits.
     async fn serve(&self, edits: &HeaderEdits, progress: &mut Progress) -> Option<Response<ServerBody>> {
         let Rule { spec, filters, .. } = &**self.rule;
-        if let Some(response) = self.redirect() {
+        if let Some(Outcome::Reroute(target)) = self.computed.and_then(|computed| computed.outcome.as_ref()) {
+            progress.rerouted = computed::reroute(self.request, target);
+            if progress.rerouted.is_some() {
+                return None;
+            }
+        }
+        if let Some(response) = self.direct_response().or_else(|| self.redirect()) {
             return Some(self.own(response, progress));
         }
         if let Err(error) = progress.body.limit(spec.body_max.map_or(u64::MAX, |most| most.0)) {
@@ -348,6 +372,9 @@ impl Matched<'_> {
             request.query = *query;
             request.host_override = spec.filters.rewrite_host.as_deref();
             request.edits[1] = &filters.request_headers;
+            if let Some(computed) = self.computed {
+                computed.change_request(&mut request);
+            }
             if request.upgrade.is_none() && !std::mem::replace(&mut progress.is_mirrored, true) {
                 for mirror in filters.mirrors.iter().filter(|mirror| mirror.takes_next()) {
                     mirror::start(self.worker, &mirror.backend, &request, &mut progress.body);
@@ -508,7 +535,23 @@ impl Matched<'_> {
         if self.request.conventions.keeps_raw_path {
             target[0] = self.request.parts.uri.path();
         }
+        if let Some(rerouted) = self.request.parts.extensions.get::<target::Rerouted>() {
+            target = [rerouted.original.as_str(), "", ""];
+        }
         Some(redirection(redirect.status, origin + &target.concat()))
+    }
+
+    /// Returns the response of a conditional rewrite that cannot pass the request on, or else the rule's own.
+    fn direct_response(&self) -> Option<Response<ServerBody>> {
+        match &self.computed?.outcome {
+            Some(Outcome::Redirect(status, location)) => Some(redirection(*status, location.clone())),
+            Some(Outcome::Reroute(_)) => Some(text(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "the route's rewrites form a cycle",
+            )),
+            Some(Outcome::Forward(_)) => None,
+            None => self.rule.spec.filters.respond.as_ref().map(computed::respond),
+        }
     }
 
     fn redirect(&self) -> Option<Response<ServerBody>> {

@@ -184,7 +184,7 @@ impl Rule {
         let protections = &self.spec.protections;
         let is_same =
             (&self.setting.source.namespace, protections) == (&other.setting.source.namespace, &other.spec.protections);
-        self.refusal.is_none() && (protections.is_default() || is_same)
+        self.refusal.is_none() && !self.spec.filters.intercepts() && (protections.is_default() || is_same)
     }
 }
 

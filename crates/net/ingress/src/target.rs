@@ -23,8 +23,18 @@ pub(crate) enum TargetError {
     Path(#[from] PathError),
     #[error("path can be read as that of a protected route")]
     Protected,
+    #[error("a header or path that the route computes from the request is invalid")]
+    Computed,
     #[error(transparent)]
     Work(#[from] WorkError),
+}
+
+/// The extension of a request that a rewrite has rerouted.
+#[derive(Clone)]
+pub(crate) struct Rerouted {
+    pub(crate) count: u8,
+    /// The path and query that the client has asked for.
+    pub(crate) original: String,
 }
 
 /// A request with its normalized host and path.
@@ -64,6 +74,10 @@ impl HttpRequest for Target<'_> {
     fn query(&self) -> &str {
         self.parts.uri.query().unwrap_or_default()
     }
+
+    fn is_rerouted(&self) -> bool {
+        self.parts.extensions.get::<Rerouted>().is_some()
+    }
 }
 
 /// A request with another path.
@@ -91,6 +105,10 @@ impl<R: HttpRequest> HttpRequest for WithPath<'_, R> {
 
     fn query(&self) -> &str {
         self.request.query()
+    }
+
+    fn is_rerouted(&self) -> bool {
+        self.request.is_rerouted()
     }
 }
 

@@ -201,6 +201,7 @@ fn summary(state: &State, row: Rule<'_>, endpoints: Option<&EndpointStatus>, now
     let is_forwarded = row.ingress.filters.redirect.is_none() && !row.ingress.backends.is_empty();
     let serving = match reason {
         Some(reason) => Status::new(Failed, "broken", reason),
+        None if row.ingress.filters.respond.is_some() => Status::new(Healthy, "responding", ""),
         None if !is_forwarded => Status::new(Healthy, "redirecting", ""),
         None if ready == 0 && endpoints.is_some_and(|status| status.is_asleep) => {
             Status::new(Healthy, "asleep", "the next request wakes its service")

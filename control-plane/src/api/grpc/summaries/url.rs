@@ -418,7 +418,7 @@ impl<'a> Search<'a> {
                 let is_same =
                     *protections == winner.rule.protections && other.owner.namespace == winner.owner.namespace;
                 let admits = other.rule.filters.fixed_response.is_none() && (protections.is_default() || is_same);
-                !admits && other.precedence != winner.precedence
+                (!admits || other.rule.filters.intercepts()) && other.precedence != winner.precedence
             })
         })
     }

@@ -8,8 +8,9 @@ use std::net::IpAddr;
 use gantry_leader::dispatch::{EndpointStatus, PortFault};
 use gantry_model::plural;
 use gantry_model::spec::{
-    HeaderChanges, HostPattern, HttpRequest, IngressRule, PathRewrite, PlainRequest, Protocol, REQUEST_STEPS_MAX,
-    Scheme, StepBudget, UpstreamProtocol, WeightedBackend, WorkError,
+    ConditionalRewrite, HeaderChanges, HeaderTarget, HostPattern, HttpRequest, IngressRule, PathRewrite, PlainRequest,
+    Protocol, REQUEST_STEPS_MAX, RegexScope, RequestVariables, Scheme, StepBudget, UpstreamProtocol, WeightedBackend,
+    WorkError, compile_regex,
 };
 use gantry_proto::api::SummaryCondition::{Degraded, Failed, Healthy};
 use gantry_state::{Claimant, State};
@@ -129,11 +130,35 @@ impl<'a> Handling<'a> {
 
     /// Redirects or forwards a request that the protections have admitted.
     fn serve(&mut self) -> Result<Status<'static>, WorkError> {
+        self.describe_computed_headers();
+        let rewritten = self.conditional_rewrite()?;
+        match (&rewritten, &self.rule.filters.respond) {
+            (
+                Some((
+                    ConditionalRewrite {
+                        status: Some(status), ..
+                    },
+                    location,
+                )),
+                _,
+            ) => return Ok(redirected(*status, location)),
+            (Some((rewrite, target)), _) if rewrite.reroutes => {
+                return Ok(Status::new(
+                    Healthy,
+                    "rerouted",
+                    format!("is matched again as {target}"),
+                ));
+            }
+            (None, Some(response)) => {
+                return Ok(Status::new(Healthy, "answered", format!("status {}", response.status)));
+            }
+            (Some(_), _) | (None, None) => {}
+        }
         if let Some((status, location)) = self.redirect()? {
             let status = self.rule.filters.status_for(&self.visit.request.method, status);
             return Ok(redirected(status, &location));
         }
-        self.change()?;
+        self.change(rewritten.map(|(_, target)| target))?;
         Ok(self.forward())
     }
 
@@ -154,6 +179,40 @@ impl<'a> Handling<'a> {
             }
         }
         found
+    }
+
+    fn describe_computed_headers(&mut self) {
+        for header in &self.rule.filters.computed_headers {
+            let message = match header.target {
+                HeaderTarget::Request => "the request",
+                HeaderTarget::Authentication => "the request for authentication",
+                HeaderTarget::Response => "the response",
+                HeaderTarget::Success => "a successful response",
+            };
+            let verb = if header.value.is_empty() { "removes" } else { "sets" };
+            self.steps
+                .push(format!("{verb} the header {} of {message}", header.name));
+        }
+    }
+
+    /// Returns the first conditional rewrite that matches, and its result.
+    fn conditional_rewrite(&self) -> Result<Option<(ConditionalRewrite, String)>, WorkError> {
+        let variables = RequestVariables {
+            request: &self.visit.request,
+            scheme: &self.visit.scheme.unwrap_or(Scheme::Http).to_string(),
+            authority: &self.visit.authority(),
+            request_uri: &self.visit.with_query(&self.visit.request.path),
+            request_id: None,
+            client: None,
+        };
+        for rewrite in &self.owner.public_rule(self.rule).filters.rewrites {
+            if let Ok(regex) = compile_regex(&rewrite.pattern, RegexScope::Anywhere)
+                && let Some(target) = rewrite.apply(&regex, &variables, &self.budget)?
+            {
+                return Ok(Some((rewrite.clone(), target)));
+            }
+        }
+        Ok(None)
     }
 
     fn admit(&mut self) {
@@ -230,7 +289,8 @@ impl<'a> Handling<'a> {
         Ok(self.visit.with_query(rewritten.transpose()?.as_deref().unwrap_or(path)))
     }
 
-    fn change(&mut self) -> Result<(), WorkError> {
+    /// `target` is the result of a conditional rewrite.
+    fn change(&mut self, target: Option<String>) -> Result<(), WorkError> {
         let rule = self.rule;
         let filters = &rule.filters;
         self.steps
@@ -238,7 +298,9 @@ impl<'a> Handling<'a> {
         let host = filters.rewrite_host.as_ref();
         self.steps
             .extend(host.map(|host| format!("rewrites the host to {host}")));
-        if let Some(rewrite) = &self.owner.public_rule(rule).filters.rewrite_path {
+        if let Some(target) = target {
+            self.steps.push(format!("rewrites the path to {target}"));
+        } else if let Some(rewrite) = &self.owner.public_rule(rule).filters.rewrite_path {
             self.steps
                 .push(format!("rewrites the path to {}", self.rewritten(Some(rewrite))?));
         }

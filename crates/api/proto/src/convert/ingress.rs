@@ -47,6 +47,10 @@ message! { spec::ForwardAuth => api::ForwardAuth }
 
 message! { spec::Filters => api::RequestFilters }
 message! { spec::HeaderChanges => api::HeaderChanges }
+enumeration! { spec::HeaderTarget => api::HeaderTarget { Request, Authentication, Response, Success } default Request }
+message! { spec::ComputedHeader => api::ComputedHeader }
+message! { spec::ConditionalRewrite => api::ConditionalRewrite }
+message! { spec::DirectResponse => api::DirectResponse }
 message! { spec::FixedResponse => api::FixedResponse }
 enumeration! { spec::Scheme => api::UrlScheme { Http, Https } }
 message! { spec::Redirect => api::Redirect }

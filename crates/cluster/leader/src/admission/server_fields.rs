@@ -101,13 +101,17 @@ structs! {
     BasicAuth { client: secret users realm user_header strips_authorization; }
     ClientValidation { client: ca allows_insecure_fallback; }
     Compression { client: encodings default_encoding size_min types excluded_types; }
-    Conditions { client: method headers query; }
+    ComputedHeader { client: target name value appends; }
+    ConditionalRewrite { client: pattern replacement status reroutes; }
+    Conditions { client: method headers query skips_rerouted priority; }
     CookieAttributes { client: domain same_site is_secure allows_scripts is_partitioned; }
     Cors { client: origins methods headers exposed_headers allows_credentials max_age; }
     ErrorPage { client: statuses html backend path status relays_status; }
+    DirectResponse { client: status body content_type; }
     Filters {
         client: fixed_response requires_https https_status has_legacy_get_statuses url_redirects redirect rewrite_host
             prefers_https wants_default_certificate
+            rewrites respond computed_headers
             rewrite_path forwards_prefix request_headers response_headers hsts mirrors
             fallback error_pages compression cors;
     }
@@ -162,6 +166,7 @@ enums! {
 }
 
 enums_without_fields! {
+    HeaderTarget,
     ContentEncoding, EndpointMode, Kind, ListenerProtocol, PodSecurityLevel, PortMode, Protocol, Scheme, SameSite, UpstreamProtocol,
 }
 

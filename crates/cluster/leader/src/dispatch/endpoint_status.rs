@@ -68,11 +68,15 @@ impl EndpointStatus {
         }
         let mut status = Self::default();
         let filters = &rule.filters;
-        if filters.redirect.is_some() {
+        if filters.redirect.is_some() || filters.respond.is_some() {
             return status;
         }
         let weighted: Vec<&WeightedBackend> = rule.backends.iter().filter(|backend| backend.weight > 0).collect();
-        if weighted.is_empty() && filters.url_redirects.is_empty() && !filters.requires_https {
+        if weighted.is_empty()
+            && filters.rewrites.is_empty()
+            && filters.url_redirects.is_empty()
+            && !filters.requires_https
+        {
             return Self::broken(format!("the rule for {} has no backend", route.public_rule(rule)));
         }
         for backend in weighted {

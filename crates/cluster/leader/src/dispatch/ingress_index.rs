@@ -112,6 +112,8 @@ fn may_have_credentials(rule: &IngressRule) -> bool {
     let of_backends = rule.backends.iter().map(|backend| &*backend.request_headers);
     let mut changes = of_backends.chain([&rule.filters.request_headers]);
     rule.protections.basic.iter().any(|basic| !basic.users.is_empty())
+        || !rule.filters.computed_headers.is_empty()
+        || rule.filters.respond.is_some()
         || changes.any(|changes| !changes.set.is_empty() || !changes.add.is_empty())
 }
 

@@ -105,6 +105,7 @@ impl<'a> Overlaps<'a> {
 fn is_orphaned(state: &State, route: Claimant<'_>, rule: &IngressRule) -> bool {
     let mut targets = rule.backends.iter().filter_map(|backend| backend.target.as_ref());
     rule.filters.fixed_response.is_none()
+        && rule.filters.respond.is_none()
         && rule.filters.redirect.is_none()
         && !rule.backends.is_empty()
         && targets.all(|target| {

@@ -69,14 +69,14 @@ pub use image_mount::ImageMount;
 pub use image_pull::{ImagePullSpec, PullOptions, PullPolicy};
 pub use ingress::{
     ACME_DIRECTORY, Acme, AcmeDns, BACKEND_IDLE_TIMEOUT_MAX, BACKEND_WEIGHT_MAX, BODY_BUFFER_MEMORY, BackendRef,
-    BackendTls, BackendTransport, BackendTrust, BasicAuth, Compression, Conditions, ContentEncoding, CookieAttributes,
-    Cors, ErrorPage, Expression, Filters, FixedResponse, ForwardAuth, HOST_LENGTH_MAX, HashSource, HeaderChanges,
-    HostPattern, HttpRequest, INGRESS_RETRIES, INGRESS_RETRIES_MAX, INGRESS_TIMEOUT, IngressRule, IngressTls, Matcher,
-    Meter, Mirror, Mismatch, PAGE_BYTES_MAX, PathPattern, PathRewrite, PatternError, PlainRequest, Precedence,
-    Protections, ProxyConventions, REDIRECT_STATUSES, REQUEST_STEPS_MAX, RateLimit, Redirect, RegexError, RegexScope,
-    ResolvedBackend, RuleSource, SameSite, Scheme, SecretRef, StepBudget, StickyCookie, SubjectAltName,
-    UnknownEncoding, UpstreamProtocol, UrlRedirect, ValueMatch, WeightedBackend, WorkError, challenge_token,
-    compile_regex,
+    BackendTls, BackendTransport, BackendTrust, BasicAuth, Compression, ComputedHeader, ConditionalRewrite, Conditions,
+    ContentEncoding, CookieAttributes, Cors, DirectResponse, ErrorPage, Expression, Filters, FixedResponse,
+    ForwardAuth, HOST_LENGTH_MAX, HashSource, HeaderChanges, HeaderTarget, HostPattern, HttpRequest, INGRESS_RETRIES,
+    INGRESS_RETRIES_MAX, INGRESS_TIMEOUT, IngressRule, IngressTls, Matcher, Meter, Mirror, Mismatch, PAGE_BYTES_MAX,
+    PathPattern, PathRewrite, PatternError, PlainRequest, Precedence, Protections, ProxyConventions, REDIRECT_STATUSES,
+    REQUEST_STEPS_MAX, RateLimit, Redirect, RegexError, RegexScope, RequestVariables, ResolvedBackend, RuleSource,
+    SameSite, Scheme, SecretRef, StepBudget, StickyCookie, SubjectAltName, UnknownEncoding, UpstreamProtocol,
+    UrlRedirect, ValueMatch, WeightedBackend, WorkError, challenge_token, compile_regex, is_variable, split_template,
 };
 pub use job::{
     CONDITION_DISRUPTED, ConditionPattern, FailureEffect, FailureRule, IndexRange, JobSpec, OneOff, SuccessRule,

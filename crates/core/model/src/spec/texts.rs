@@ -84,6 +84,8 @@ macro_rules! without_strings {
 structs! {
     BackupPolicy { Hidden: before after; Other: to secret schedule keep; }
     BasicAuth { Hidden: users; Other: secret realm user_header strips_authorization; }
+    ComputedHeader { Hidden: value; Other: target name appends; }
+    ConditionalRewrite { Hidden: replacement; Other: pattern status reroutes; }
     ContainerSpec {
         Hidden: entrypoint command labels;
         Other: image image_digest environment env_from service_links expansion user run_as_group run_as_non_root
@@ -94,6 +96,7 @@ structs! {
             device_cgroup_rules pid ipc uts cgroup userns seccomp_profile apparmor_profile system_paths_unconfined log;
     }
     ErrorPage { Hidden: html path; Other: statuses backend status relays_status; }
+    DirectResponse { Hidden: body content_type; Other: status; }
     ExecHook { Hidden: command environment; Other: user privileged working_dir; }
     ForwardAuth { Hidden: url sign_in; Other: backend method request_headers response_headers relays_denial; }
     HeaderChanges { Hidden: set add; Other: remove; }
@@ -131,7 +134,7 @@ structs! {
     BlockIo { Other: weight device_weight device_read_bps device_write_bps device_read_iops device_write_iops; }
     Compression { Other: encodings default_encoding size_min types excluded_types; }
     ConditionPattern { Other: kind status; }
-    Conditions { Other: method headers query; }
+    Conditions { Other: method headers query skips_rerouted priority; }
     Constraint { Other: key op value; }
     ConstraintSet { Other: constraints; }
     Container {
@@ -156,6 +159,7 @@ structs! {
     Filters {
         Other: fixed_response requires_https https_status has_legacy_get_statuses url_redirects redirect rewrite_host
             prefers_https wants_default_certificate
+            rewrites respond computed_headers
             rewrite_path forwards_prefix request_headers response_headers hsts mirrors
             fallback error_pages compression cors;
     }
@@ -280,7 +284,7 @@ without_strings! {
     NodeId, ServiceId, ProxyConventions,
     Amount, Balance, CanaryStep, Cidr, Concurrency, ConstraintOp, ContentEncoding, DataKind, DependencyCondition,
     DnsPolicy,
-    EndpointMode, Expansion, FailureAction, FailureEffect, HostPathType, IndexRange, Ipv4Net, JoinKind, LinkName,
+    EndpointMode, Expansion, FailureAction, FailureEffect, HeaderTarget, HostPathType, IndexRange, Ipv4Net, JoinKind, LinkName,
     LogDriverKind, Mode, PolicyPorts, PortMode, Propagation, Protocol, PullPolicy, Rebalance, RegexScope,
     RestartCondition, Retention, RolloutLimits, ScaleTarget<ByteSize>, ScaleTarget<MilliCpu>, ScalingAlgorithm,
     ScalingPolicy, Scheme, Semantics, ServiceAffinityRule, ServiceLinks, StandbyPolicy, Stateful, Strategy, SwapLimit,

@@ -4,6 +4,8 @@
 //! changes the framing of a message.
 //! **Invariant:** only a derived resource refers to another namespace, except for an authentication service, which is a reserved setting.
 
+mod computed;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -169,8 +171,10 @@ impl IngressRoutes {
 
     fn backends(&self, at: Field<'_>, rule: &IngressRule) {
         let filters = &rule.filters;
-        let is_answered =
-            filters.redirect.is_some() || filters.fixed_response.is_some() || !filters.url_redirects.is_empty();
+        let is_answered = filters.intercepts()
+            || filters.redirect.is_some()
+            || filters.fixed_response.is_some()
+            || !filters.url_redirects.is_empty();
         if !self.is_stored && rule.backends.is_empty() && !is_answered {
             at.reject("is required unless the rule redirects elsewhere");
         }
@@ -210,6 +214,7 @@ impl IngressRoutes {
             at.key("status").within(response.status, 400_u16..=599);
             at.key("reason").length(response.reason.len(), MESSAGE_BYTES_MAX);
         }
+        computed::check(self, at, filters);
         if let Some(status) = filters.https_status {
             redirect_status(at.key("https_status"), status);
         }

@@ -3,6 +3,7 @@
 pub(super) mod acme;
 mod backends;
 mod compression;
+mod computed;
 mod filters;
 mod protections;
 pub(super) mod traefik;
@@ -14,7 +15,7 @@ use gantry_model::spec::{
 };
 use gantry_model::validate::{IngressRoutes, Segment, Violation};
 
-use super::scalar::{boolean, duration, integer, name, non_empty_text, parsed, scalar};
+use super::scalar::{boolean, count, duration, integer, name, non_empty_text, parsed, scalar};
 use super::{Context, data, keys};
 use crate::yaml::cursor::Cursor;
 use crate::yaml::support::Key;
@@ -122,6 +123,7 @@ fn rule(at: &Cursor<'_>, service_name: &Name, spec: &ServiceSpec, context: &Cont
     rule.conditions = conditions(at).into();
     rule.protections = protections::read(at, service_name, context).into();
     rule.filters = filters::read(at).into();
+    computed::extend(at, &mut rule);
     backends::extend(at, (service_name, spec), &mut rule, context)?;
     rule.conventions.keeps_raw_path = at.read("raw_path", boolean).unwrap_or_default();
     rule.conventions.sets_request_id = at.read("request_id", boolean).unwrap_or_default();
@@ -161,6 +163,8 @@ fn conditions(at: &Cursor<'_>) -> Conditions {
         method: at.read("method", non_empty_text).map(|name| name.to_ascii_uppercase()),
         headers,
         query: at.read_or_default("query", value_matches),
+        skips_rerouted: at.read("skip_rerouted", boolean).unwrap_or_default(),
+        priority: at.read("priority", count).unwrap_or_default(),
     }
 }
 

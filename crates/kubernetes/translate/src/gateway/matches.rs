@@ -20,6 +20,7 @@ pub(super) fn translate(kind: Type, written: &Value) -> Result<IngressRule, Rule
         method: method.map(str::to_string),
         headers: values(written.items("headers"), str::to_ascii_lowercase)?,
         query: values(written.items("queryParams"), str::to_string)?,
+        ..Conditions::default()
     };
     let rule = IngressRule {
         path,

@@ -30,6 +30,7 @@ impl IngressRule {
             && request.query().is_empty()
             && request.header("upgrade").is_none()
             && self.filters.rewrite_path.is_none()
+            && self.filters.rewrites.iter().all(|rewrite| rewrite.status.is_some())
             && is_only_for_challenges(&self.path)
     }
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::backend::{HeaderChanges, Mirror, WeightedBackend};
 use super::compression::Compression;
+use super::computed::{ComputedHeader, ConditionalRewrite, DirectResponse};
 use super::expression::{Expression, RegexError, RegexScope, compile_regex};
 use super::page::ErrorPage;
 use super::pattern::PathPattern;
@@ -39,6 +40,12 @@ pub struct Filters {
     /// Whether a `GET` request is redirected with 301 instead of 308, and with 302 instead of 307.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_legacy_get_statuses: bool,
+    /// The first of these that matches applies, instead of `respond` and `rewrite_path`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub rewrites: Vec<ConditionalRewrite>,
+    /// The answer to a request that the protections have admitted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub respond: Option<DirectResponse>,
     /// The first of these that matches answers the request.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub url_redirects: Vec<UrlRedirect>,
@@ -60,6 +67,9 @@ pub struct Filters {
     /// Changes of the response's headers.
     #[serde(skip_serializing_if = "is_default")]
     pub response_headers: HeaderChanges,
+    /// Headers that are set after those changes, in order.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub computed_headers: Vec<ComputedHeader>,
     /// The value of `Strict-Transport-Security`, which only responses over HTTPS get (RFC 6797, 7.2). If the rule asks for a
     /// certificate, the other rules of its namespace for the host inherit the value.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -84,6 +94,12 @@ pub struct Filters {
 static_default!(Filters);
 
 impl Filters {
+    /// Returns whether a conditional rewrite or a direct response may keep a path from the backends.
+    #[must_use]
+    pub const fn intercepts(&self) -> bool {
+        self.respond.is_some() || !self.rewrites.is_empty()
+    }
+
     /// Iterates over the mirrors, the fallback and the backends of the error pages.
     pub fn backends(&self) -> impl Iterator<Item = &WeightedBackend> {
         let mirrors = self.mirrors.iter().map(|mirror| &mirror.backend);

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::expression::{Expression, RegexError, RegexScope, compile_regex};
 use super::pattern::{HostPattern, PathPattern};
 use super::work::{Meter, WorkError};
-use crate::boxed_or_default::static_default;
+use crate::boxed_or_default::{is_default, static_default};
 use crate::{BoxedOrDefault, Name, Timestamp};
 
 /// The steps for looking up a header or a query parameter, besides those for its bytes.
@@ -30,6 +30,12 @@ pub struct Conditions {
     /// Query parameters, which are decoded. Of a repeated parameter, the first counts.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub query: Vec<ValueMatch>,
+    /// Whether a request that a rewrite has rerouted does not match.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub skips_rerouted: bool,
+    /// A higher priority wins over any path. Among rules with the same one above zero, paths do not count either.
+    #[serde(skip_serializing_if = "is_default")]
+    pub priority: u32,
 }
 
 static_default!(Conditions);
@@ -38,7 +44,9 @@ impl fmt::Display for Conditions {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let headers = self.headers.iter().map(|header| format!("header {header}"));
         let query = self.query.iter().map(|parameter| format!("query {parameter}"));
-        let parts: Vec<String> = self.method.iter().cloned().chain(headers).chain(query).collect();
+        let mut parts: Vec<String> = self.method.iter().cloned().chain(headers).chain(query).collect();
+        parts.extend(self.skips_rerouted.then(|| "not rerouted".to_string()));
+        parts.extend((self.priority > 0).then(|| format!("priority {}", self.priority)));
         formatter.write_str(&parts.join(", "))
     }
 }
@@ -93,6 +101,10 @@ pub trait HttpRequest {
     fn header(&self, name: &str) -> Option<Cow<'_, [u8]>>;
     /// The query as it was sent, without `?`.
     fn query(&self) -> &str;
+    /// Whether a rewrite has rerouted it.
+    fn is_rerouted(&self) -> bool {
+        false
+    }
 }
 
 /// A request that is only described.
@@ -147,6 +159,8 @@ pub enum Mismatch<'a> {
     Header(&'a ValueMatch),
     /// A query parameter.
     Query(&'a ValueMatch),
+    /// The request has been rerouted.
+    Rerouted,
 }
 
 impl fmt::Display for Mismatch<'_> {
@@ -156,6 +170,7 @@ impl fmt::Display for Mismatch<'_> {
             Self::Path(path) => write!(formatter, "the path does not match {path}"),
             Self::Method(method) => write!(formatter, "the method is not {method}"),
             Self::Header(header) => write!(formatter, "no header matches {header}"),
+            Self::Rerouted => formatter.write_str("the request has been rerouted"),
             Self::Query(parameter) => write!(formatter, "no query parameter matches {parameter}"),
         }
     }
@@ -216,7 +231,16 @@ impl Matcher {
         if !self.matches_path(request.path(), meter)? {
             return Ok(Some(Mismatch::Path(&self.path)));
         }
-        let Conditions { method, headers, query } = &*self.conditions;
+        let Conditions {
+            method,
+            headers,
+            query,
+            skips_rerouted,
+            priority: _,
+        } = &*self.conditions;
+        if *skips_rerouted && request.is_rerouted() {
+            return Ok(Some(Mismatch::Rerouted));
+        }
         if let Some(method) = method.as_deref().filter(|method| *method != request.method()) {
             return Ok(Some(Mismatch::Method(method)));
         }
@@ -300,6 +324,8 @@ pub struct RuleSource {
 pub struct Precedence {
     /// See [`HostPattern::specificity`].
     pub host: Reverse<usize>,
+    /// See [`Conditions::priority`].
+    pub priority: Reverse<u32>,
     /// See [`PathPattern::specificity`].
     pub path: Reverse<usize>,
     /// Whether the rule has a method.
@@ -320,6 +346,7 @@ impl Precedence {
     pub fn advantage_over(&self, other: &Self) -> &'static str {
         let criteria = [
             (self.host != other.host, "a more specific host"),
+            (self.priority != other.priority, "a higher priority"),
             (self.path != other.path, "a more specific path"),
             (self.method != other.method, "a method"),
             (self.headers != other.headers, "more headers"),

@@ -6,6 +6,7 @@ mod affinity;
 mod backend;
 mod challenge;
 mod compression;
+mod computed;
 mod conventions;
 mod expression;
 mod filter;
@@ -29,6 +30,9 @@ pub use backend::{
 };
 pub use challenge::challenge_token;
 pub use compression::{Compression, ContentEncoding, UnknownEncoding};
+pub use computed::{
+    ComputedHeader, ConditionalRewrite, DirectResponse, HeaderTarget, RequestVariables, is_variable, split_template,
+};
 pub use conventions::ProxyConventions;
 pub use expression::{Expression, RegexError, RegexScope, compile_regex};
 pub use filter::{Cors, Filters, FixedResponse, PathRewrite, REDIRECT_STATUSES, Redirect, Scheme, UrlRedirect};
@@ -182,6 +186,9 @@ impl IngressRule {
                 expressions.push((pattern.as_str(), RegexScope::Anywhere));
             }
         }
+        for rewrite in &self.filters.rewrites {
+            expressions.push((rewrite.pattern.as_str(), RegexScope::Anywhere));
+        }
         for redirect in &self.filters.url_redirects {
             expressions.push((redirect.pattern.as_str(), RegexScope::Anywhere));
         }
@@ -193,7 +200,12 @@ impl IngressRule {
     pub fn precedence(&self, source: RuleSource, index: usize) -> Precedence {
         Precedence {
             host: Reverse(self.host.specificity()),
-            path: Reverse(self.path.specificity()),
+            priority: Reverse(self.conditions.priority),
+            path: Reverse(if self.conditions.priority == 0 {
+                self.path.specificity()
+            } else {
+                0
+            }),
             method: Reverse(self.conditions.method.is_some()),
             headers: Reverse(self.conditions.headers.len()),
             query: Reverse(self.conditions.query.len()),
@@ -265,6 +277,17 @@ impl IngressRule {
         };
         let mut parts: Vec<String> = match (&self.filters.fixed_response, &self.filters.redirect) {
             (Some(response), _) => return format!("status {}", response.status),
+            (None, _) if self.filters.respond.is_some() || (self.backends.is_empty() && self.filters.intercepts()) => {
+                let response = self
+                    .filters
+                    .respond
+                    .as_ref()
+                    .filter(|_| self.filters.rewrites.is_empty());
+                return response.map_or_else(
+                    || "rewrite".to_string(),
+                    |response| format!("status {}", response.status),
+                );
+            }
             (None, Some(redirect)) => vec![match (redirect.scheme, &redirect.host) {
                 (Some(scheme), Some(host)) => format!("redirect to {}", redirect.origin(scheme, host, 0)),
                 (None, Some(host)) => format!("redirect to {host}"),

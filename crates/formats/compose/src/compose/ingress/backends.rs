@@ -38,7 +38,7 @@ pub(super) fn extend(
     let weight = at.read("weight", count).unwrap_or(1);
     let port = match at.get("port") {
         Some(port) => Some(port_number(&port)?),
-        None if rule.filters.redirect.is_some() || weight == 0 => None,
+        None if rule.filters.redirect.is_some() || rule.filters.respond.is_some() || weight == 0 => None,
         None => Some(only_port(at, spec)?),
     };
     rule.backends

@@ -24,6 +24,11 @@ pub(crate) const INGRESS: &[Key] = &[
     ("hsts", Supported),
     ("passthrough", Supported),
     ("rewrite", Supported),
+    ("priority", Supported),
+    ("skip_rerouted", Supported),
+    ("computed_headers", Supported),
+    ("rewrites", Supported),
+    ("respond", Supported),
     ("raw_path", Supported),
     ("request_id", Supported),
     ("request_headers", Supported),
@@ -54,6 +59,19 @@ pub(crate) const INGRESS_REWRITE: &[Key] = &[
     ("regex", Supported),
     ("replacement", Supported),
 ];
+pub(crate) const INGRESS_COMPUTED_HEADER: &[Key] = &[
+    ("name", Supported),
+    ("value", Supported),
+    ("in", Supported),
+    ("append", Supported),
+];
+pub(crate) const INGRESS_CONDITIONAL_REWRITE: &[Key] = &[
+    ("regex", Supported),
+    ("replacement", Supported),
+    ("status", Supported),
+    ("reroute", Supported),
+];
+pub(crate) const INGRESS_RESPOND: &[Key] = &[("status", Supported), ("body", Supported), ("content_type", Supported)];
 pub(crate) const INGRESS_REDIRECT: &[Key] = &[
     ("scheme", Supported),
     ("host", Supported),

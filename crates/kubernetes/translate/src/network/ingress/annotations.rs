@@ -56,6 +56,16 @@ impl<'a> Annotations<'a> {
         parsed.map_err(|error| self.invalid(name, error))
     }
 
+    /// Like [`Self::read`] for a text of many lines, which an error does not repeat.
+    pub(super) fn read_block<T, E: Display>(
+        &mut self,
+        name: &str,
+        parse: impl FnOnce(&'a str) -> Result<T, E>,
+    ) -> Result<Option<T>, FieldError> {
+        let parsed = self.text(name).map(parse).transpose();
+        parsed.map_err(|error| FieldError::forbidden(path(&format!("{PREFIX}{name}")), error))
+    }
+
     pub(super) fn flag(&mut self, name: &str) -> Result<Option<bool>, FieldError> {
         self.read(name, |text| boolean(text).ok_or(ValueError::NotABoolean))
     }

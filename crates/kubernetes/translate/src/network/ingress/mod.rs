@@ -10,6 +10,7 @@ mod overridden;
 mod protections;
 mod rules;
 mod settings;
+mod snippet;
 mod traefik;
 mod unread;
 

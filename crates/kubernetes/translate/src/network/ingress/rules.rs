@@ -8,8 +8,8 @@ use gantry_kube_objects::{FieldError, Json, KubeKind};
 use gantry_model::Name;
 use gantry_model::cluster_network::is_cluster_name;
 use gantry_model::spec::{
-    BackendRef, HostPattern, IngressRule, IngressTls, PathPattern, PathRewrite, Protocol, RegexError, RegexScope,
-    SecretRef, UpstreamProtocol, UrlRedirect, WeightedBackend, challenge_token, compile_regex,
+    BackendRef, HeaderChanges, HostPattern, IngressRule, IngressTls, PathPattern, PathRewrite, Protocol, RegexError,
+    RegexScope, SecretRef, UpstreamProtocol, UrlRedirect, WeightedBackend, challenge_token, compile_regex,
 };
 use gantry_state::State;
 use serde_json::Value;
@@ -17,12 +17,16 @@ use serde_json::Value;
 use super::canary::Canary;
 use super::https;
 use super::settings::{Settings, URL_PARTS};
+use super::snippet::PRIORITY_REGEX;
 use crate::network::service_view;
 use crate::pod::network::number;
 use crate::{ObjectKey, acme, document};
 
 /// The port of a rule for a named port of a Service that does not exist.
 const PORT_UNKNOWN: u16 = 80;
+
+/// Maximum number of rules that `server-snippet` adds to a route: as many as it may have expressions.
+const SNIPPET_RULES_MAX: usize = 1024;
 
 /// The path of the rule for a host that has a certificate but no paths.
 const CERTIFICATE_PATH: &str = "/.well-known/gantry-certificate";
@@ -146,6 +150,40 @@ impl Translation<'_> {
             self.add_passthrough(host)?;
             self.add_certificate_rule(host)?;
         }
+        self.add_snippet_rules(&hosts)
+    }
+
+    /// Puts the rules of `server-snippet` first, for each host.
+    fn add_snippet_rules(&mut self, hosts: &BTreeSet<HostPattern>) -> Result<(), FieldError> {
+        let settings = self.settings;
+        let templates = &settings.snippets.rules;
+        if hosts.len() * templates.len() > SNIPPET_RULES_MAX {
+            let reason =
+                format!("server-snippet needs more than {SNIPPET_RULES_MAX} rules for these hosts: split the Ingress");
+            return Err(FieldError::forbidden("spec.rules", reason));
+        }
+        let has_exact = self
+            .rules
+            .iter()
+            .any(|rule| matches!(rule.path, PathPattern::Exact(_)) && !rule.backends.is_empty());
+        if has_exact && templates.iter().any(|rule| rule.conditions.priority == PRIORITY_REGEX) {
+            let warning =
+                "spec.rules: unlike in nginx, a location of server-snippet with ~ or ^~ wins over an Exact path";
+            self.warnings.push(warning.to_string());
+        }
+        let mut rules = Vec::new();
+        for host in hosts {
+            for mut rule in templates.iter().cloned() {
+                rule.host = host.clone();
+                rule.conventions = settings.template.conventions;
+                rule.filters.requires_https = settings.template.filters.requires_https;
+                self.set_certificate(&mut rule)?;
+                https::secure(&mut rule, settings);
+                rules.push(rule);
+            }
+        }
+        rules.append(&mut self.rules);
+        self.rules = rules;
         Ok(())
     }
 
@@ -331,6 +369,11 @@ impl Translation<'_> {
         WeightedBackend {
             protocol: self.settings.protocol.unwrap_or(protocol),
             tls: self.settings.backend_tls.clone(),
+            response_headers: HeaderChanges {
+                remove: self.settings.snippets.hidden_headers.clone(),
+                ..HeaderChanges::default()
+            }
+            .into(),
             ..BackendRef::named(frontend, port).into()
         }
     }

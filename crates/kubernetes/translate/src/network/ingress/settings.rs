@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use super::annotations::{Annotations, ValueError, canonical, expand};
 use super::protections;
+use super::snippet::Snippets;
 use crate::network::ingress_class::{NGINX, named_class};
 
 /// Matches every URL, and names its parts like the variables of nginx.
@@ -27,6 +28,7 @@ const CORS_MAX_AGE_SECONDS: u32 = 20 * 24 * 3600;
 pub(super) struct Settings {
     /// What all rules have in common.
     pub(super) template: IngressRule,
+    pub(super) snippets: Snippets,
     /// Whether the class or an annotation shows that it was written for ingress-nginx.
     pub(super) is_for_nginx: bool,
     /// Whether a host with TLS redirects plain requests.
@@ -60,6 +62,13 @@ impl Settings {
         } else if is_for_traefik {
             template.conventions = ProxyConventions::TRAEFIK;
         }
+        let snippets = Snippets::read(&mut annotations, &mut template)?;
+        if passes_tls_through && (template.filters.intercepts() || !snippets.rules.is_empty()) {
+            return Err(annotations.invalid(
+                "ssl-passthrough",
+                "snippets cannot be enforced on encrypted connections",
+            ));
+        }
         let checks = &template.protections;
         if passes_tls_through && (checks.basic.is_some() || checks.forward.is_some() || !checks.rate_limits.is_empty())
         {
@@ -70,6 +79,7 @@ impl Settings {
         let backend_tls = (has_tls || passes_tls_through).then(|| backend_tls(&mut annotations));
         let settings = Self {
             template,
+            snippets,
             is_for_nginx,
             redirects_to_https: annotations.flag("ssl-redirect")?.unwrap_or(is_for_nginx),
             redirects_www: annotations.flag("from-to-www-redirect")?.unwrap_or(false),

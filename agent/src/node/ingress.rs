@@ -266,6 +266,7 @@ impl ProcessSpec {
             socket: config.ingress_socket(),
             config: gantry_ingress::Config {
                 limits: config.ingress.limits.for_memory(memory_limit().0),
+                spool_dir: Some(config.data_dir.clone()),
                 ..config.ingress.clone()
             },
             cgroup_parent: config.cgroup_parent.clone(),

@@ -206,7 +206,16 @@ impl Backends {
         if self.all.len() == 1 {
             return self.first();
         }
-        let position = self.order.next();
+        self.at(self.order.next())
+    }
+
+    /// Returns the backend for the requests with this hash. It scales the upper half, so a small change of a weight moves few keys.
+    pub(crate) fn for_hash(&self, hash: u64) -> &Backend {
+        self.at(((hash >> 32) * self.order.total) >> 32)
+    }
+
+    /// Returns the backend for a number below the sum of the weights.
+    fn at(&self, position: u64) -> &Backend {
         let mut end = 0;
         let chosen = self.all.iter().find(|backend| {
             end += u64::from(backend.weight);

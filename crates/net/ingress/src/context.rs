@@ -14,6 +14,7 @@ use crate::demand::Demand;
 use crate::limits::Limits;
 use crate::protection::ProtectionState;
 use crate::server_tls::ClientPolicy;
+use crate::spool::Spool;
 
 /// State shared by all workers.
 pub(crate) struct Shared {
@@ -29,6 +30,7 @@ pub(crate) struct Shared {
     pub(crate) protection: ProtectionState,
     pub(crate) demand: Arc<Demand>,
     pub(crate) log: Option<AccessLog>,
+    pub(crate) spool: Arc<Spool>,
     /// Open connections and UDP sessions.
     pub(crate) connections: AtomicU64,
     /// All open requests.

@@ -5,6 +5,7 @@
 //! | the connection could not be established | always: nothing was sent. For a service that can sleep, until the queue's timeout |
 //! | a keep-alive connection was closed before the request was written | always, without counting as an attempt |
 //! | the connection broke before a response | only safe or idempotent requests without a body (RFC 9110, 9.2.2) |
+//! | the response has a status that the rule lists | likewise |
 //! | the response timed out | never: the request may be in progress |
 
 use std::cell::Cell;
@@ -15,8 +16,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 use std::time::Duration;
 
-use gantry_model::spec::{INGRESS_RETRIES, INGRESS_TIMEOUT, IngressRule, UpstreamProtocol};
-use gantry_model::{DurationMs, ReplicaId};
+use gantry_model::spec::{BackendTransport, INGRESS_RETRIES, INGRESS_TIMEOUT, IngressRule, UpstreamProtocol};
+use gantry_model::{DurationMs, ReplicaId, StaticDefault as _};
 use hyper::body::Body as _;
 use hyper::header::{CONTENT_LENGTH, HeaderValue, RETRY_AFTER};
 use hyper::{Request, Response, StatusCode, Uri, Version};
@@ -69,12 +70,18 @@ impl ForwardError {
             }
             Self::Unreachable | Self::Tls | Self::Forbidden | Self::Broken => StatusCode::BAD_GATEWAY,
             Self::TimedOut | Self::Lease(LeaseError::TimedOut) => StatusCode::GATEWAY_TIMEOUT,
+            Self::Body(BodyError::NoRoom | BodyError::Draining) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Body(BodyError::Unreadable) => StatusCode::INTERNAL_SERVER_ERROR,
             Self::Body(BodyError::TooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
             Self::Body(BodyError::TimedOut) => StatusCode::REQUEST_TIMEOUT,
             Self::Body(BodyError::Aborted) | Self::Lease(LeaseError::Abandoned) => StatusCode::BAD_REQUEST,
         };
         let mut response = text(status, &self.to_string());
-        if matches!(self, Self::Lease(LeaseError::NoReplica | LeaseError::Shed(_))) {
+        if matches!(
+            self,
+            Self::Lease(LeaseError::NoReplica | LeaseError::Shed(_))
+                | Self::Body(BodyError::NoRoom | BodyError::Draining)
+        ) {
             let headers = response.headers_mut();
             headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
         }
@@ -100,7 +107,8 @@ impl Forwarded {
 
 /// The retries and timeouts of a request.
 #[derive(Clone, Copy)]
-pub(crate) struct Policy {
+pub(crate) struct Policy<'a> {
+    transport: &'a BackendTransport,
     retries: u32,
     /// From the end of the request to the start of the response.
     response_timeout: Duration,
@@ -110,16 +118,29 @@ pub(crate) struct Policy {
     deadline_us: Option<u64>,
 }
 
-impl Policy {
-    pub(crate) fn of(rule: &IngressRule, started_us: u64) -> Self {
+impl<'a> Policy<'a> {
+    pub(crate) fn of(rule: &'a IngressRule, started_us: u64) -> Self {
         let enabled =
             |timeout: Option<DurationMs>| timeout.map(DurationMs::to_std).filter(|timeout| !timeout.is_zero());
         Self {
+            transport: &rule.transport,
             retries: rule.retries,
             response_timeout: enabled(Some(rule.timeout)).unwrap_or(Duration::MAX),
             attempt_timeout: enabled(rule.backend_timeout),
             deadline_us: enabled(rule.request_timeout).map(|timeout| started_us.saturating_add(micros(timeout))),
         }
+    }
+
+    /// Returns whether another attempt may follow the current one.
+    fn has_retries(&self, history: &History, now_us: u64) -> bool {
+        let elapsed_us = now_us.saturating_sub(history.first_attempt_us);
+        let timeout = self.transport.retry_timeout;
+        history.tried.len() < self.retries as usize
+            && timeout.is_none_or(|timeout| elapsed_us < micros(timeout.to_std()))
+    }
+
+    fn retries_after(&self, status: StatusCode) -> bool {
+        self.transport.retry_statuses.contains(&status.as_u16())
     }
 
     /// Returns the time for an attempt that starts now.
@@ -137,8 +158,10 @@ pub(crate) struct Forwarding<'a> {
     pub(crate) delivery: &'a Rc<Delivery>,
     /// Whether the ingress may answer it itself, if it is a health check of a service that is asleep.
     pub(crate) may_be_probe: bool,
-    pub(crate) policy: Policy,
+    pub(crate) policy: Policy<'a>,
     pub(crate) sticky: Option<ReplicaId>,
+    /// Selects the replica if the cookie does not.
+    pub(crate) hash: Option<u64>,
     /// Returns whether the request still belongs to the rule with this backend.
     pub(crate) is_current: &'a dyn Fn() -> bool,
 }
@@ -149,6 +172,7 @@ pub(crate) struct History {
     /// The replicas that have failed.
     pub(crate) tried: Vec<ReplicaId>,
     ticket: Ticket,
+    first_attempt_us: u64,
 }
 
 /// The reason why an attempt failed.
@@ -171,6 +195,7 @@ pub(crate) async fn subrequest(
     timeout: Duration,
 ) -> Result<Response<ServerBody>, ForwardError> {
     let policy = Policy {
+        transport: BackendTransport::static_default(),
         retries: INGRESS_RETRIES,
         response_timeout: timeout,
         attempt_timeout: Some(timeout),
@@ -183,6 +208,7 @@ pub(crate) async fn subrequest(
         may_be_probe: false,
         policy,
         sticky: None,
+        hash: None,
         is_current: &|| true,
     };
     let forwarded = forward(worker, &forwarding, &mut ClientBody::Empty, &mut History::default()).await?;
@@ -196,20 +222,17 @@ pub(crate) async fn forward(
     body: &mut ClientBody,
     history: &mut History,
 ) -> Result<Forwarded, ForwardError> {
-    let Forwarding {
-        backend,
-        request,
-        policy,
-        ..
-    } = *forwarding;
-    let limits = &worker.common.limits;
-    let is_retryable = matches!(body, ClientBody::Empty) && request.parts.method.is_idempotent();
+    let policy = &forwarding.policy;
+    let is_retryable = matches!(body, ClientBody::Empty) && forwarding.request.parts.method.is_idempotent();
     loop {
         let lease = lease(worker, forwarding, body, history).await?;
         let now_us = (worker.clock)();
         let time_left = policy.time_left(now_us);
         if time_left == Some(Duration::ZERO) {
             return Err(ForwardError::TimedOut);
+        }
+        if history.tried.is_empty() {
+            history.first_attempt_us = now_us;
         }
         let upstream = Rc::clone(lease.upstream());
         let pending = PendingResponse {
@@ -219,10 +242,11 @@ pub(crate) async fn forward(
         };
         let attempt = Attempt {
             upstream: &upstream,
-            request,
-            limits,
+            request: forwarding.request,
+            limits: &worker.common.limits,
+            transport: policy.transport,
             timeout: policy.response_timeout,
-            is_retryable,
+            is_retryable: is_retryable && policy.has_retries(history, now_us),
             now_us,
             sent_on: history.ticket.is_limited().then_some(&pending.connection),
         };
@@ -230,10 +254,11 @@ pub(crate) async fn forward(
         let result = until(&mut deadline, pin!(attempt.send(body))).await;
         // This comes before the end of the lease, which passes the replica on to a waiting request.
         record_health(worker, &upstream, &result);
-        let lease = pending.into_lease();
-        let has_retries = history.tried.len() < policy.retries as usize;
+        let now_us = (worker.clock)();
+        let lease = pending.into_lease().responded(now_us, policy.transport.idle_timeout);
+        let has_retries = policy.has_retries(history, now_us);
         match result {
-            Ok(response) => {
+            Ok(response) if !(has_retries && is_retryable && policy.retries_after(response.status())) => {
                 return Ok(Forwarded {
                     response,
                     lease,
@@ -249,8 +274,8 @@ pub(crate) async fn forward(
             }
             Err(AttemptError::Unreachable(error)) if !has_retries => return Err(error),
             Err(AttemptError::Lost) if !has_retries || !is_retryable => return Err(ForwardError::Broken),
-            Err(AttemptError::Unreachable(_) | AttemptError::Lost) => {
-                backend.stats.retries.fetch_add(1, Relaxed);
+            Ok(_) | Err(AttemptError::Unreachable(_) | AttemptError::Lost) => {
+                forwarding.backend.stats.retries.fetch_add(1, Relaxed);
                 history.tried.push(upstream.replica());
             }
         }
@@ -269,6 +294,7 @@ async fn lease(
         worker,
         backend: forwarding.backend,
         sticky: forwarding.sticky,
+        hash: forwarding.hash,
         tried: &history.tried,
         head: forwarding.may_be_probe.then_some(forwarding.request.parts),
         reservation: forwarding.delivery.reservation(),
@@ -372,6 +398,7 @@ pub(crate) struct Attempt<'a> {
     pub(crate) upstream: &'a Upstream,
     pub(crate) request: &'a Outgoing<'a>,
     pub(crate) limits: &'a Limits,
+    pub(crate) transport: &'a BackendTransport,
     /// From the end of the request to the start of the response.
     pub(crate) timeout: Duration,
     pub(crate) is_retryable: bool,
@@ -392,7 +419,7 @@ impl Attempt<'_> {
         let connection = match self.take_keep_alive() {
             Some(connection) => connection,
             None => {
-                let connected = Box::pin(self.upstream.connect(self.limits.connect_timeout)).await;
+                let connected = Box::pin(self.upstream.connect(self.connect_timeout())).await;
                 connected.map_err(|error| self.unreachable(&error))?
             }
         };
@@ -402,9 +429,11 @@ impl Attempt<'_> {
         if let Some(sent_on) = self.sent_on {
             sent_on.set(Some(connection.reader()));
         }
+        let stall = self.transport.send_timeout.map(DurationMs::to_std);
         let timeouts = Timeouts {
             response: self.timeout,
-            stall: self.timeout.max(self.limits.body_timeout),
+            stall: stall.unwrap_or(self.timeout.max(self.limits.body_timeout)),
+            is_last: self.transport.idle_timeout == Some(DurationMs::ZERO),
         };
         match connection.send(self.request, std::mem::take(body), timeouts).await {
             Ok(response) => Ok(response.map(ReplicaBody::Http1)),
@@ -417,19 +446,28 @@ impl Attempt<'_> {
         }
     }
 
+    fn connect_timeout(&self) -> Duration {
+        let own = self.transport.connect_timeout;
+        own.map_or(self.limits.connect_timeout, DurationMs::to_std)
+    }
+
     /// Takes a keep-alive connection. Non-retryable requests avoid connections that the server has just closed or may
     /// be closing.
     fn take_keep_alive(&self) -> Option<Connection> {
         let idle = |age_max| std::iter::from_fn(move || self.upstream.take_idle(self.now_us, age_max));
-        if self.is_retryable {
-            idle(self.limits.idle_timeout).find(Connection::is_reusable)
+        let own = self.transport.idle_timeout;
+        let timeout = own.map_or(self.limits.idle_timeout, DurationMs::to_std);
+        if timeout.is_zero() {
+            None
+        } else if self.is_retryable {
+            idle(timeout).find(Connection::is_reusable)
         } else {
-            idle(self.limits.non_retryable_idle_max).find(Connection::is_usable)
+            idle(timeout.min(self.limits.non_retryable_idle_max)).find(Connection::is_usable)
         }
     }
 
     async fn send_http2(&self, body: &mut ClientBody) -> Result<Response<ReplicaBody>, AttemptError> {
-        let connected = self.upstream.connect_shared(self.limits.connect_timeout).await;
+        let connected = self.upstream.connect_shared(self.connect_timeout()).await;
         let mut sender = connected.map_err(|error| self.unreachable(&error))?;
         if sender.ready().await.is_err() || self.upstream.is_retired() {
             return Err(AttemptError::Stale);

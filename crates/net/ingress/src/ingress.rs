@@ -27,6 +27,7 @@ use crate::limits::{Limits, WORKERS_MAX};
 use crate::protection::ProtectionState;
 use crate::server_tls::ClientPolicy;
 use crate::sockets::{self, SocketId, Sockets};
+use crate::spool::Spool;
 use crate::stats::{Report, ResponseCounts};
 use crate::table::Table;
 
@@ -44,6 +45,9 @@ pub struct Config {
     pub workers: usize,
     /// Path of the access log.
     pub access_log: Option<PathBuf>,
+    /// The directory on whose disk request bodies are buffered, instead of that for temporary files.
+    #[serde(default)]
+    pub spool_dir: Option<PathBuf>,
     /// Networks of trusted proxies, whose forwarding headers are accepted.
     pub trusted: Vec<Cidr>,
     /// Networks of load balancers, whose connections must start with a PROXY protocol header.
@@ -104,6 +108,7 @@ impl Ingress {
                 source,
             })?),
         };
+        let spool_dir = config.spool_dir.clone().unwrap_or_else(std::env::temp_dir);
         let common = Arc::new(Shared {
             demand: Arc::new(Demand::new(Arc::clone(&env))),
             env,
@@ -114,6 +119,7 @@ impl Ingress {
             any_client: ClientPolicy::new(None),
             protection: ProtectionState::default(),
             log,
+            spool: Arc::new(Spool::open(&spool_dir, &config.limits)),
             connections: 0.into(),
             requests: Account::default(),
             unrouted_requests: Account::default(),
@@ -205,6 +211,7 @@ impl Ingress {
         if let Some(log) = &self.common.log {
             log.start().map_err(IngressError::Worker)?;
         }
+        self.common.spool.start().map_err(IngressError::Worker)?;
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let count = if self.config.workers == 0 {
             cores.min(WORKERS_MAX)

@@ -97,6 +97,8 @@ pub(crate) struct LeaseRequest<'a> {
     pub(crate) worker: &'a Worker,
     pub(crate) backend: &'a Backend,
     pub(crate) sticky: Option<ReplicaId>,
+    /// Selects the replica if the cookie does not.
+    pub(crate) hash: Option<u64>,
     pub(crate) tried: &'a [ReplicaId],
     /// Set if the request could be a health check or a scrape.
     pub(crate) head: Option<&'a Parts>,
@@ -169,6 +171,7 @@ impl LeaseRequest<'_> {
     const fn hint(&self, now_us: u64) -> BackendHint<'_> {
         BackendHint {
             sticky: self.sticky,
+            hash: self.hash,
             tried: self.tried,
             now_us,
         }
@@ -199,7 +202,7 @@ fn try_lease(worker: &Worker, pool: &Pool, hint: BackendHint<'_>, turn: Turn, co
 
 fn new_lease(worker: &Worker, upstream: Rc<Upstream>, is_demand: bool) -> Lease {
     let idle_max = worker.common.limits.idle_per_replica;
-    Lease::new(upstream, Rc::clone(&worker.clock), idle_max, is_demand)
+    Lease::new(upstream, idle_max, is_demand)
 }
 
 /// A request in a queue.

@@ -22,9 +22,12 @@
 
 mod access_log;
 mod access_record;
+mod affinity;
 mod backend_tls;
 mod backends;
 mod budget;
+mod buffered_body;
+mod buffering;
 mod certificates;
 mod client;
 mod compressed_body;
@@ -76,6 +79,7 @@ mod slots;
 mod snapshot;
 mod socket;
 mod sockets;
+mod spool;
 mod stats;
 mod table;
 mod target;

@@ -37,11 +37,14 @@ pub struct Limits {
     pub idle_bytes: u64,
     /// The memory for compiled regular expressions. The rules for which it has no room answer 503.
     pub expression_bytes: u64,
+    /// The disk space for buffered request bodies, if the disk has twice as much to spare. Each namespace and each client has a share.
+    pub spool_bytes: u64,
     /// Maximum idle connections per replica and worker.
     pub idle_per_replica: usize,
     /// Idle timeout of replica connections, below the 5 s after which some servers close theirs.
     pub idle_timeout: Duration,
-    /// Maximum idle time of a connection used for a non-retryable request. The server may be closing an older one.
+    /// Maximum idle time of a connection used for a non-retryable request. The server may be closing an older one: Gunicorn with threads
+    /// does so after 2 s, the earliest of those measured in `docs/ingress/backends.md`.
     pub non_retryable_idle_max: Duration,
     /// How long a replica that refused a connection is avoided while others are available.
     pub failure_cooldown: Duration,
@@ -67,6 +70,7 @@ impl Default for Limits {
             request_bytes: 1 << 30,
             idle_bytes: 256 << 20,
             expression_bytes: 512 << 20,
+            spool_bytes: 64 << 30,
             idle_per_replica: 256,
             idle_timeout: Duration::from_millis(4_500),
             non_retryable_idle_max: Duration::from_millis(500),
@@ -122,6 +126,10 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 pub const RELAY_BYTES: usize = 16 << 10;
 /// How long a process that has handed over its sockets still relays the replies of its UDP sessions.
 pub const UDP_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a process that has handed over its sockets still buffers a body of unknown length. It must have its routes afterwards.
+pub const BUFFERING_DRAIN_TIMEOUT: Duration = Duration::from_secs(55);
+/// Maximum number of a worker's connections to replicas that their rules keep idle for longer than the default: 8 MiB of read buffers.
+pub const LONG_IDLE_MAX: usize = 1024;
 /// Interval between sweeps of idle upstream connections.
 pub const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a disconnect after a client's last request may go unnoticed. A timer that fires before the next sweep would

@@ -8,7 +8,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gantry_model::spec::INGRESS_TIMEOUT;
+use gantry_model::StaticDefault as _;
+use gantry_model::spec::{BackendTransport, INGRESS_TIMEOUT};
 use hyper::body::Body as _;
 
 use crate::backends::Backend;
@@ -62,12 +63,14 @@ pub(crate) fn start(worker: &Worker, backend: &Backend, request: &Outgoing<'_>, 
             upstream: &upstream,
             request: &request,
             limits: &common.limits,
+            transport: BackendTransport::static_default(),
             timeout: TIMEOUT,
             is_retryable: false,
             now_us,
             sent_on: None,
         };
         if let Ok(response) = attempt.send(&mut body).await {
+            let lease = lease.responded(common.env.monotonic_us(), None);
             let mut body = ServerBody::from_replica(response.into_body(), lease);
             let discard =
                 async { while let Some(Ok(_)) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {} };

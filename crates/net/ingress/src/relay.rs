@@ -248,6 +248,7 @@ impl<'a> Relay<'a> {
                 worker,
                 backend,
                 sticky: None,
+                hash: None,
                 tried: &tried,
                 head: None,
                 reservation: self.reservation.as_ref(),

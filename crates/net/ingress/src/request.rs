@@ -4,14 +4,14 @@
 //! the request starts over with the new table. Filters therefore never modify the request itself.
 
 use std::cell::OnceCell;
-use std::fmt::Write as _;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use bytes::Bytes;
-use gantry_model::ReplicaId;
 use gantry_model::spec::{Redirect, Scheme, UpstreamProtocol, WorkError};
+use gantry_model::{ByteSize, DurationMs, ReplicaId};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{
     ALLOW, CONNECTION, HeaderValue, LOCATION, RETRY_AFTER, SET_COOKIE, STRICT_TRANSPORT_SECURITY, UPGRADE,
@@ -23,6 +23,7 @@ use hyper::{Method, Response, StatusCode, Version};
 use crate::access_record::{AccessRecord, RequestTrace};
 use crate::backends::Backend;
 use crate::budget::Exceeded;
+use crate::buffering::Buffering;
 use crate::client::Client;
 use crate::computed::{self, Computed, Outcome};
 use crate::delivery::{DeliveredBody, Delivery};
@@ -32,16 +33,18 @@ use crate::guard::{Admission, Guard};
 use crate::headers::{self, Outgoing};
 use crate::leasing::LeaseError;
 use crate::reply::{self, text};
-use crate::request_body::ClientBody;
+use crate::request_body::{BodyError, ClientBody};
 use crate::response_body::{ReplicaBody, ServerBody};
 use crate::rule::Rule;
 use crate::scope::Scope;
+use crate::slots::network;
+use crate::spool::Owner;
 use crate::stats::RouteStats;
 use crate::table::Table;
 use crate::target::{self, Target, TargetError};
 use crate::work::{NamespaceMeter, Work};
 use crate::worker::Worker;
-use crate::{compression, conventions, cors, grpc, mirror, upgrade};
+use crate::{affinity, compression, conventions, cors, grpc, mirror, upgrade};
 
 /// The status in the access log of a request whose client has left before the response, as in nginx.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
@@ -341,6 +344,11 @@ impl Matched<'_> {
         if let Err(error) = progress.body.limit(spec.body_max.map_or(u64::MAX, |most| most.0)) {
             return Some(self.own(ForwardError::Body(error).response(), progress));
         }
+        if let Some(memory_max) = spec.body_buffer.filter(|_| progress.body.is_unbuffered())
+            && let Err(error) = Box::pin(self.buffer(&mut progress.body, memory_max)).await
+        {
+            return Some(self.own(ForwardError::Body(error).response(), progress));
+        }
         let rewritten = match filters
             .as_ref()
             .map(|filters| filters.rewrite(spec, self.request, &self.meter()))
@@ -351,7 +359,8 @@ impl Matched<'_> {
         };
         let sticky = spec.sticky.as_ref();
         let sticky = sticky.and_then(|cookie| headers::cookie(&self.request.parts.headers, &cookie.name)?.parse().ok());
-        let backend = self.choose_backend(sticky);
+        let hash = affinity::hash(&spec.hash_by, self.target, self.request.client_info.address);
+        let backend = self.choose_backend(sticky, hash);
         let with_prefix = filters
             .as_ref()
             .map(|filters| filters.with_prefix(spec, self.request.path, edits, &self.meter()));
@@ -388,9 +397,26 @@ impl Matched<'_> {
             may_be_probe: request.upgrade.is_none(),
             policy: Policy::of(spec, progress.trace.started_us),
             sticky,
+            hash,
             is_current: &|| self.is_current() && (raw_path.is_none() || self.raw_path(None).is_some()),
         };
         self.proxy(&forwarding, progress).await
+    }
+
+    /// Receives the body, unless the client may wait for the response before it ends the body.
+    async fn buffer(&self, body: &mut ClientBody, memory_max: ByteSize) -> Result<(), BodyError> {
+        if self.request.upgrade.is_some() || grpc::is_call(self.request.parts) {
+            return Ok(());
+        }
+        let owner = Owner {
+            namespace: self.rule.setting.source.namespace.clone(),
+            client: network(self.request.client_info.address),
+        };
+        let reservation = self.delivery.reservation().expect("the request has been admitted");
+        let buffering = Buffering::new(self.worker, reservation, owner, memory_max);
+        let timeout = self.rule.spec.request_timeout.map_or(Duration::MAX, DurationMs::to_std);
+        let buffered = tokio::time::timeout(timeout, buffering.run(body)).await;
+        buffered.unwrap_or(Err(BodyError::TimedOut))
     }
 
     async fn proxy(&self, forwarding: &Forwarding<'_>, progress: &mut Progress) -> Option<Response<ServerBody>> {
@@ -442,8 +468,8 @@ impl Matched<'_> {
         Rc::as_ptr(&table) == self.table.as_ptr() || found().is_some_and(|rule| Arc::ptr_eq(rule, self.rule))
     }
 
-    /// Returns the backend that has the client's replica, or else the next one by weight.
-    fn choose_backend(&self, sticky: Option<ReplicaId>) -> &Backend {
+    /// Returns the backend that has the client's replica, or else one by weight.
+    fn choose_backend(&self, sticky: Option<ReplicaId>, hash: Option<u64>) -> &Backend {
         let backends = &self.rule.backends;
         let own = sticky.filter(|_| backends.all().len() > 1).and_then(|replica| {
             let has_replica = |backend: &&Backend| {
@@ -454,7 +480,7 @@ impl Matched<'_> {
             };
             backends.all().iter().find(has_replica)
         });
-        own.unwrap_or_else(|| backends.next())
+        own.unwrap_or_else(|| hash.map_or_else(|| backends.next(), |hash| backends.for_hash(hash)))
     }
 
     /// Counts a response that the rule gives without a backend.
@@ -594,26 +620,11 @@ impl Matched<'_> {
         }
         forwarding.backend.response_headers.apply(response.headers_mut());
         if forwarding.sticky != Some(replica)
-            && let Some(cookie) = self.sticky_cookie(replica)
+            && let Some(cookie) = affinity::cookie(&self.rule.spec, replica, self.request.client_info)
         {
             response.headers_mut().append(SET_COOKIE, cookie);
         }
         response
-    }
-
-    fn sticky_cookie(&self, replica: ReplicaId) -> Option<HeaderValue> {
-        let sticky = self.rule.spec.sticky.as_ref()?;
-        let path = sticky.path.as_deref().unwrap_or(self.rule.spec.path.directory());
-        let secure = if self.request.client_info.is_https {
-            "; Secure"
-        } else {
-            ""
-        };
-        let mut cookie = format!("{}={replica}; Path={path}; HttpOnly; SameSite=Lax{secure}", sticky.name);
-        if let Some(age) = sticky.max_age {
-            write!(cookie, "; Max-Age={}", age.to_std().as_secs()).ok()?;
-        }
-        HeaderValue::try_from(cookie).ok()
     }
 }
 

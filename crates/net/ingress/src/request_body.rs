@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::cell::Cell;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Sleep;
 
+use crate::buffered_body::BufferedBody;
 use crate::grpc::Position;
 use crate::slots::{Backlog, Slot};
 
@@ -28,6 +30,12 @@ pub(crate) enum BodyError {
     TimedOut,
     #[error("client aborted the request body")]
     Aborted,
+    #[error("no room to buffer the request body: retry later, or send a Content-Length")]
+    NoRoom,
+    #[error("the ingress was replaced while it buffered the request body")]
+    Draining,
+    #[error("failed to read the buffered request body")]
+    Unreadable,
 }
 
 /// The externally observable state of a request body.
@@ -93,6 +101,8 @@ impl Tee {
 /// The state of a streaming [`ClientBody`].
 pub(crate) struct Streaming {
     inner: Incoming,
+    /// What has been taken from `inner` in advance.
+    buffered: Option<Box<BufferedBody>>,
     left: u64,
     idle_timeout: Duration,
     idle_timer: Option<Pin<Box<Sleep>>>,
@@ -114,6 +124,7 @@ impl ClientBody {
         Self::Streaming(Box::new(Streaming {
             backlog: Backlog::new(slot, inner.size_hint().exact()),
             inner,
+            buffered: None,
             left: u64::MAX,
             idle_timeout,
             idle_timer: None,
@@ -135,6 +146,31 @@ impl ClientBody {
         Ok(())
     }
 
+    /// Returns whether there is a client's body that has not been buffered.
+    pub(crate) fn is_unbuffered(&self) -> bool {
+        matches!(self, Self::Streaming(streaming) if streaming.buffered.is_none())
+    }
+
+    /// Takes the client's next data for [`Self::prepend`], or `None` at its end. It is cancel-safe.
+    pub(crate) async fn receive(&mut self) -> Result<Option<Bytes>, BodyError> {
+        let Self::Streaming(streaming) = self else {
+            return Ok(None);
+        };
+        let frame = poll_fn(|context| streaming.poll_client(context)).await.transpose()?;
+        Ok(frame.and_then(|frame| frame.into_data().ok()))
+    }
+
+    /// Puts back what [`Self::receive`] has taken. The body then counts as unread.
+    pub(crate) fn prepend(&mut self, buffered: BufferedBody) {
+        if buffered.is_complete && buffered.bytes() == 0 {
+            *self = Self::Empty;
+        } else if let Self::Streaming(streaming) = self {
+            streaming.idle_timer = None;
+            streaming.backlog.set_taken((!buffered.is_complete).then_some(0));
+            streaming.buffered = Some(Box::new(buffered));
+        }
+    }
+
     /// Marks an unread body as that of a gRPC call to a replica that speaks HTTP/2, which may be idle between its messages.
     pub(crate) fn expect_grpc(&mut self) {
         if let Self::Streaming(streaming) = self {
@@ -154,7 +190,7 @@ impl ClientBody {
         });
         Self::Copy(Box::new(BodyCopy {
             frames,
-            length: streaming.inner.size_hint().exact(),
+            length: streaming.size_hint().exact(),
             progress: Rc::default(),
         }))
     }
@@ -188,17 +224,26 @@ impl BodyCopy {
 }
 
 impl Streaming {
+    fn size_hint(&self) -> SizeHint {
+        match &self.buffered {
+            Some(buffered) => SizeHint::with_exact(buffered.bytes() + self.inner.size_hint().lower()),
+            None => self.inner.size_hint(),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match &self.buffered {
+            Some(buffered) => buffered.bytes() == 0 && (buffered.is_complete || self.inner.is_end_stream()),
+            None => self.inner.is_end_stream(),
+        }
+    }
+
     fn end(&mut self) {
         self.progress.ended.set(true);
         for tee in self.tees.drain(..) {
             // Without room for its end, the copy fails.
             let _ = tee.frames.try_send(None);
         }
-    }
-
-    fn fail(&self, error: BodyError) -> BodyError {
-        self.progress.error.set(Some(error));
-        error
     }
 
     /// Returns whether the body is a stream that may be idle, like a WebSocket, as opposed to an upload that has stalled. The client
@@ -224,32 +269,49 @@ impl Streaming {
     }
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        let frame = match self.buffered.as_deref_mut() {
+            Some(buffered) if buffered.bytes() > 0 => {
+                let data = ready!(buffered.poll_data(context));
+                Some(data.map(Frame::data).map_err(|_| BodyError::Unreadable))
+            }
+            Some(buffered) if buffered.is_complete => None,
+            Some(_) | None => ready!(self.poll_client(context)),
+        };
+        match &frame {
+            Some(Ok(frame)) => {
+                self.tees.retain(|tee| tee.send(frame).is_some());
+                if self.is_end_stream() || frame.is_trailers() {
+                    self.end();
+                }
+            }
+            Some(Err(error)) => self.progress.error.set(Some(*error)),
+            None => self.end(),
+        }
+        Poll::Ready(frame)
+    }
+
+    fn poll_client(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(context) else {
             self.backlog.set_taken(None);
             ready!(self.poll_timeout(context));
-            return Poll::Ready(Some(Err(self.fail(BodyError::TimedOut))));
+            return Poll::Ready(Some(Err(BodyError::TimedOut)));
         };
         self.idle_timer = None;
         let frame = match frame {
             Some(Ok(frame)) => frame,
-            Some(Err(_)) => return Poll::Ready(Some(Err(self.fail(BodyError::Aborted)))),
-            None => {
-                self.end();
-                return Poll::Ready(None);
-            }
+            Some(Err(_)) => return Poll::Ready(Some(Err(BodyError::Aborted))),
+            // An HTTP/2 stream that is reset without an error ends like a complete one.
+            None if self.inner.size_hint().lower() > 0 => return Poll::Ready(Some(Err(BodyError::Aborted))),
+            None => return Poll::Ready(None),
         };
         let length = frame.data_ref().map_or(0, |data| data.len() as u64);
         self.backlog.set_taken(Some(length));
         match self.left.checked_sub(length) {
             Some(left) => self.left = left,
-            None => return Poll::Ready(Some(Err(self.fail(BodyError::TooLarge)))),
+            None => return Poll::Ready(Some(Err(BodyError::TooLarge))),
         }
         if let (Some(position), Some(data)) = (&mut self.position, frame.data_ref()) {
             position.advance(data);
-        }
-        self.tees.retain(|tee| tee.send(&frame).is_some());
-        if self.inner.is_end_stream() || frame.is_trailers() {
-            self.end();
         }
         Poll::Ready(Some(Ok(frame)))
     }
@@ -273,7 +335,7 @@ impl Body for ClientBody {
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Empty => true,
-            Self::Streaming(streaming) => streaming.inner.is_end_stream(),
+            Self::Streaming(streaming) => streaming.is_end_stream(),
             Self::Copy(copy) => copy.progress.ended.get(),
         }
     }
@@ -281,7 +343,7 @@ impl Body for ClientBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Empty => SizeHint::with_exact(0),
-            Self::Streaming(streaming) => streaming.inner.size_hint(),
+            Self::Streaming(streaming) => streaming.size_hint(),
             Self::Copy(copy) => copy.length.map(SizeHint::with_exact).unwrap_or_default(),
         }
     }

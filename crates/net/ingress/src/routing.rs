@@ -16,9 +16,11 @@ use gantry_model::spec::UpstreamProtocol;
 use gantry_model::{ReplicaId, ServiceId};
 use tokio::sync::{Notify, Semaphore};
 
+use crate::affinity;
 use crate::backend_tls::BackendTls;
 use crate::backends::{Backend, Destination};
 use crate::demand::{Demand, Queue};
+use crate::limits::LONG_IDLE_MAX;
 use crate::load::{ReplicaLoad, least_loaded};
 use crate::snapshot::external_name;
 use crate::table::Table;
@@ -80,6 +82,8 @@ pub(crate) struct Pool {
 pub(crate) struct BackendHint<'a> {
     /// The replica from the client's sticky cookie.
     pub(crate) sticky: Option<ReplicaId>,
+    /// Selects the replica if the cookie does not.
+    pub(crate) hash: Option<u64>,
     /// Replicas that have already been tried.
     pub(crate) tried: &'a [ReplicaId],
     pub(crate) now_us: u64,
@@ -205,8 +209,9 @@ impl Routing {
     pub(crate) fn sweep(&self, now_us: u64, idle_timeout: Duration) {
         let mut pools = self.pools.borrow_mut();
         pools.retain(|_, pool| now_us.saturating_sub(pool.used_us.get()) < POOL_IDLE_US);
+        let mut long_idle_left = LONG_IDLE_MAX;
         self.upstreams.borrow_mut().retain(|_, upstream| {
-            upstream.sweep(now_us, idle_timeout);
+            upstream.sweep(now_us, idle_timeout, &mut long_idle_left);
             Rc::strong_count(upstream) > 1
         });
     }
@@ -292,8 +297,29 @@ impl Pool {
         sticky.into_iter().chain(available.take(others))
     }
 
-    /// Returns the client's sticky replica, unless it has failed.
+    /// Returns the replica that the request's cookie or else its hash selects.
     fn sticky(&self, hint: BackendHint<'_>) -> Option<&Rc<Upstream>> {
+        self.by_cookie(hint).or_else(|| self.by_hash(hint))
+    }
+
+    /// Returns the replica with the highest score that has not failed. The hash also selects the side of a traffic split.
+    fn by_hash(&self, hint: BackendHint<'_>) -> Option<&Rc<Upstream>> {
+        let hash = hint.hash?;
+        let wants_canary = self
+            .canary_percent
+            .is_some_and(|percent| hash % 100 < u64::from(percent));
+        let (best, _) = self
+            .upstreams
+            .iter()
+            .filter(|(upstream, _)| !hint.tried.contains(&upstream.replica()) && !upstream.is_cooling_down(hint.now_us))
+            .max_by_key(|(upstream, is_canary)| {
+                (*is_canary == wants_canary, affinity::score(hash, upstream.replica()))
+            })?;
+        Some(best)
+    }
+
+    /// Returns the replica that the cookie names, unless it has failed.
+    fn by_cookie(&self, hint: BackendHint<'_>) -> Option<&Rc<Upstream>> {
         let sticky = hint.sticky.filter(|sticky| !hint.tried.contains(sticky))?;
         let (own, _) = self
             .upstreams
@@ -372,6 +398,17 @@ mod tests {
         );
         let none = balancer(Some(5), &[(1, false)]);
         assert_eq!(picks(&none, BackendHint::default(), 10), HashMap::from([(1, 10)]));
+    }
+
+    #[test]
+    fn a_canary_gets_its_share_of_the_hashes() {
+        let pool = balancer(Some(5), &[(1, false), (2, true)]);
+        let hint = |hash| BackendHint {
+            hash: Some(hash),
+            ..BackendHint::default()
+        };
+        let to_canary = (0..200).filter(|hash| picks(&pool, hint(*hash), 3) == HashMap::from([(2, 3)]));
+        assert_eq!(to_canary.count(), 10);
     }
 
     #[test]

@@ -450,7 +450,7 @@ impl Drop for Backlog {
 }
 
 /// Returns what counts as one client. An IPv6 host can use any address of its /64 network (RFC 8981).
-fn network(address: IpAddr) -> IpAddr {
+pub(crate) fn network(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V4(_) => address,
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gantry_dialer::{Dialer, Refusal, Scheme, Target};
-use gantry_model::ReplicaId;
 use gantry_model::spec::UpstreamProtocol;
+use gantry_model::{DurationMs, ReplicaId};
 use hyper::client::conn::http2;
 use hyper::rt::Executor;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -90,7 +90,10 @@ pub(crate) struct Upstream {
 
 struct Idle {
     connection: Connection,
+    /// The earliest time at which the replica may have started its own idle timer.
     since_us: u64,
+    /// The idle timeout of the rule that has used it last.
+    timeout: Option<DurationMs>,
 }
 
 impl Upstream {
@@ -175,21 +178,24 @@ impl Upstream {
         taken.map(|idle| idle.connection)
     }
 
-    /// Drops connections that have been idle for longer than `age_max` or were closed by the replica.
-    pub(crate) fn sweep(&self, now_us: u64, age_max: Duration) {
-        let oldest = now_us.saturating_sub(micros(age_max));
-        self.idle
-            .borrow_mut()
-            .retain(|idle| idle.since_us >= oldest && idle.connection.is_reusable());
+    /// Drops the connections that have timed out or were closed by the replica. At most `long_idle_left` outlast the default timeout.
+    pub(crate) fn sweep(&self, now_us: u64, default_timeout: Duration, long_idle_left: &mut usize) {
+        self.idle.borrow_mut().retain(|idle| {
+            let age = Duration::from_micros(now_us.saturating_sub(idle.since_us));
+            let is_long = age > default_timeout;
+            let is_kept = age <= idle.timeout.map_or(default_timeout, DurationMs::to_std)
+                && (!is_long || *long_idle_left > 0)
+                && idle.connection.is_reusable();
+            *long_idle_left -= usize::from(is_kept && is_long);
+            is_kept
+        });
     }
 
-    fn release(&self, connection: Connection, now_us: u64, idle_max: usize) {
+    fn release(&self, released: Idle, idle_max: usize) {
         let mut idle = self.idle.borrow_mut();
-        if !self.is_retired() && idle.len() < idle_max {
-            idle.push(Idle {
-                connection,
-                since_us: now_us,
-            });
+        if !self.is_retired() && idle.len() < idle_max && released.timeout != Some(DurationMs::ZERO) {
+            let older = idle.iter().rposition(|other| other.since_us <= released.since_us);
+            idle.insert(older.map_or(0, |index| index + 1), released);
         }
     }
 
@@ -277,19 +283,22 @@ pub(crate) fn micros(duration: Duration) -> u64 {
 /// An in-flight request on an upstream.
 pub(crate) struct Lease {
     upstream: Rc<Upstream>,
-    clock: Rc<dyn Fn() -> u64>,
+    /// When the head of the response has arrived.
+    responded_us: u64,
+    idle_timeout: Option<DurationMs>,
     idle_max: usize,
     outcome: Outcome,
 }
 
 impl Lease {
     /// Takes over a request that has been added to the upstream's load and queue.
-    pub(crate) fn new(upstream: Rc<Upstream>, clock: Rc<dyn Fn() -> u64>, idle_max: usize, is_demand: bool) -> Self {
+    pub(crate) fn new(upstream: Rc<Upstream>, idle_max: usize, is_demand: bool) -> Self {
         upstream.in_flight.set(upstream.in_flight.get() + 1);
         upstream.exempt.set(upstream.exempt.get() + u32::from(!is_demand));
         Self {
             upstream,
-            clock,
+            responded_us: 0,
+            idle_timeout: None,
             idle_max,
             outcome: if is_demand {
                 Outcome::Incomplete
@@ -307,6 +316,14 @@ impl Lease {
         self.upstream.replica()
     }
 
+    /// Notes the arrival of the response's head, from which the connection's idle time counts. The replica may have written the whole
+    /// response by then, however long the client takes to read it.
+    pub(crate) fn responded(mut self, now_us: u64, idle_timeout: Option<DurationMs>) -> Self {
+        self.responded_us = now_us;
+        self.idle_timeout = idle_timeout;
+        self
+    }
+
     /// Notes that the replica has answered to the end.
     pub(crate) fn complete(&mut self) {
         if self.outcome == Outcome::Incomplete {
@@ -318,7 +335,12 @@ impl Lease {
     pub(crate) fn finish(mut self, body: ResponseBody) {
         self.complete();
         if let Some(connection) = body.into_connection() {
-            self.upstream.release(connection, (self.clock)(), self.idle_max);
+            let idle = Idle {
+                connection,
+                since_us: self.responded_us,
+                timeout: self.idle_timeout,
+            };
+            self.upstream.release(idle, self.idle_max);
         }
     }
 }

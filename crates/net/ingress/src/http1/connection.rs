@@ -32,6 +32,8 @@ pub(crate) struct Timeouts {
     pub(crate) response: Duration,
     /// Maximum time that the replica may stop reading the request body.
     pub(crate) stall: Duration,
+    /// Whether the idle timeout is zero, so that the replica is asked to close the connection after its response.
+    pub(crate) is_last: bool,
 }
 
 impl Connection {
@@ -66,7 +68,7 @@ impl Connection {
     ) -> Result<Response<ResponseBody>, ExchangeError> {
         let Self { mut buffer, mut writer } = self;
         let method = &request.parts.method;
-        let (pending, encoder) = encode::head(request, &body);
+        let (pending, encoder) = encode::head(request, &body, timeouts.is_last);
         if !encoder.is_done() {
             let upload = Upload {
                 writer,

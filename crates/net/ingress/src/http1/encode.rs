@@ -23,8 +23,8 @@ pub(super) enum Encoder {
     Chunked(Vec<String>),
 }
 
-/// Returns the serialized request head and the encoder for its body.
-pub(super) fn head(request: &Outgoing<'_>, body: &ClientBody) -> (Vec<u8>, Encoder) {
+/// Returns the serialized request head and the encoder for its body. The last request of a connection announces that.
+pub(super) fn head(request: &Outgoing<'_>, body: &ClientBody, is_last: bool) -> (Vec<u8>, Encoder) {
     let mut bytes = Vec::with_capacity(HEAD_BYTES);
     let [path, mark, query] = request.target();
     for part in [request.parts.method.as_str(), " ", path, mark, query, " HTTP/1.1\r\n"] {
@@ -35,6 +35,8 @@ pub(super) fn head(request: &Outgoing<'_>, body: &ClientBody) -> (Vec<u8>, Encod
     if let Some(protocol) = request.upgrade {
         field(&mut bytes, "connection", &[b"upgrade"]);
         field(&mut bytes, "upgrade", &[protocol.as_bytes()]);
+    } else if is_last {
+        field(&mut bytes, "connection", &[b"close"]);
     }
     let encoder = Encoder::of(request, body);
     match encoder {

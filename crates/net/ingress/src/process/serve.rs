@@ -13,6 +13,7 @@ use super::NAME;
 use super::wire::{Request, Response};
 use crate::certificates::Certificates;
 use crate::ingress::{Config, Ingress, IngressError};
+use crate::limits::BUFFERING_DRAIN_TIMEOUT;
 use crate::snapshot::SnapshotDelta;
 use crate::table::Table;
 use crate::with_source;
@@ -20,6 +21,7 @@ use crate::with_source;
 /// How long a process keeps its routes, which are no longer updated, after handing over its sockets. Only a client that ignores the
 /// shutdown of its HTTP/2 connection starts a request later.
 const ROUTING_TIMEOUT: Duration = Duration::from_secs(60);
+const _: () = assert!(BUFFERING_DRAIN_TIMEOUT.as_secs() < ROUTING_TIMEOUT.as_secs());
 
 /// Interval between checks for remaining connections.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -48,6 +48,12 @@ impl Fixture {
     fn begin(&self, request: &str) -> (Client, Client, String) {
         let mut client = self.rig.client();
         client.send(request);
+        let (replica, head) = self.accept();
+        (client, replica, head)
+    }
+
+    /// Returns the replica's end of the next connection, and the request head that it received.
+    fn accept(&self) -> (Client, String) {
         let mut accepted = None;
         until("the ingress connects", || {
             accepted = self.listener.accept().ok();
@@ -59,7 +65,7 @@ impl Fixture {
             reader: BufReader::new(stream),
         };
         let head = head(&mut replica);
-        (client, replica, head)
+        (replica, head)
     }
 }
 
@@ -312,4 +318,47 @@ fn last_response_arrives_despite_trailing_input() {
         assert_eq!(response(&mut client), (200, "ok".to_string()));
         assert!(client.is_closed());
     }
+}
+
+#[test]
+fn without_keep_alive_a_connection_carries_one_request() {
+    let fixture = Fixture::with(|_, rule| rule.transport.idle_timeout = Some(DurationMs::ZERO));
+    let (mut client, mut replica, received) = fixture.begin(GET);
+    assert_eq!(header(&received, "connection").as_deref(), Some("close"));
+    replica.send(OK);
+    assert_eq!(client.response(false).expect("a response").body, "ok");
+    assert!(replica.is_closed());
+}
+
+#[test]
+fn a_long_idle_timeout_applies_only_to_requests_that_can_be_retried() {
+    let fixture = Fixture::with(|limits, rule| {
+        limits.idle_timeout = Duration::ZERO;
+        limits.non_retryable_idle_max = Duration::ZERO;
+        rule.transport.idle_timeout = Some(DurationMs::secs(300));
+        rule.retries = 1;
+    });
+    let (mut client, mut replica, _) = fixture.begin(GET);
+    replica.send(OK);
+    client.response(false).expect("a response");
+    let (_poster, _new_connection, received) = fixture.begin("POST / HTTP/1.1\r\nhost: a\r\n\r\n");
+    assert!(received.starts_with("POST"));
+    client.send(GET);
+    assert!(head(&mut replica).starts_with("GET"));
+}
+
+#[test]
+fn a_listed_status_is_retried_only_if_that_is_safe() {
+    let fixture = Fixture::with(|_, rule| {
+        rule.transport.retry_statuses = vec![503];
+        rule.retries = 1;
+    });
+    let busy = "HTTP/1.1 503 Busy\r\nconnection: close\r\ncontent-length: 1\r\n\r\n";
+    let (mut client, mut replica, _) = fixture.begin(GET);
+    replica.send(&format!("{busy}1"));
+    fixture.accept().0.send(&format!("{busy}2"));
+    assert_eq!(client.response(false).expect("a response").body, "2");
+    let (mut client, mut replica, _) = fixture.begin("POST / HTTP/1.1\r\nhost: a\r\n\r\n");
+    replica.send(&format!("{busy}3"));
+    assert_eq!(client.response(false).expect("a response").body, "3");
 }

@@ -1,6 +1,8 @@
 //! End-to-end tests of the data plane over real sockets.
 
+mod affinity;
 mod budgets;
+mod buffering;
 mod compression;
 mod conventions;
 mod demand;

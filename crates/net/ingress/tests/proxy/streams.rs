@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gantry_ingress::{Certificates, Table};
-use gantry_model::spec::UpstreamProtocol;
+use gantry_model::spec::{BODY_BUFFER_MEMORY, UpstreamProtocol};
 use gantry_model::{DurationMs, ServiceId};
 use hyper::body::{Body, Frame, Incoming};
 use hyper::client::conn::http2::SendRequest;
@@ -260,6 +260,8 @@ fn a_grpc_call_waits_for_a_wake_up_and_completes_with_its_stream() {
     let (rig, replica) = start(UpstreamProtocol::H2c);
     let mut route = rule("*", "/", replica.local_addr().expect("bound").port());
     route.backends[0].protocol = UpstreamProtocol::H2c;
+    // It must not apply to a gRPC call.
+    route.body_buffer = Some(BODY_BUFFER_MEMORY);
     let mut frontend = service(vec![route], &[1]);
     frontend.demand = Some(Box::new(asleep()));
     rig.apply(std::slice::from_ref(&frontend));

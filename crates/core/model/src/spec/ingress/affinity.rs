@@ -73,11 +73,11 @@ pub enum SameSite {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HashSource {
-    /// The first header with this name.
+    /// The header with this name, in lower case.
     Header(String),
     /// The first cookie with this name.
     Cookie(String),
-    /// The first query parameter with this name.
+    /// The first query parameter with this name in any case, without decoding.
     Query(String),
     /// The client's address, as trusted proxies report it.
     Client,

@@ -20,7 +20,7 @@ pub struct BackendTransport {
     /// How long a replica may stop reading a request body over HTTP/1; not zero.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub send_timeout: Option<DurationMs>,
-    /// How long an idle HTTP/1 connection is reused, by any request. It must be below the server's own timeout. Zero disables keep-alive.
+    /// How long an idle HTTP/1 connection is kept; zero disables keep-alive. A request that cannot be retried uses only a fresh one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle_timeout: Option<DurationMs>,
     /// The statuses, from 400 to 599, after which a request that is safe to retry goes to another replica.

@@ -6,6 +6,7 @@
 mod changes;
 mod default_certificate;
 mod hostile;
+mod uploads;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -48,7 +49,7 @@ services:
         - { host: "*", path: /load, port: 80 }
         - { host: "*", path: =/slow, port: 80 }
         - { host: shop.test, port: 80 }
-        - { host: sticky.test, port: 80, sticky: true }
+        - { host: sticky.test, port: 80, sticky: true, body_buffer: true }
         - { host: safe.test, port: 80, tls: { secret: certificate }, redirect: https }
   api:
     <<: *web
@@ -73,6 +74,7 @@ configs:
         server {
           listen 80;
           root /www;
+          location /length { return 200 "$$http_content_length"; }
           location / { return 200 "$$server_addr\n"; }
           location = /slow { limit_rate 128k; }
         }

@@ -9,8 +9,8 @@ x-visible:
   labels and taints of nodes:
     [constraints.*, preferences.*.spread, affinities.*.constraint, spread.*.by, within, tolerations.*.key, tolerations.*.value]
   names of methods and headers:
-    [method, remove.*, computed_headers.name, forward_auth.request_headers.*, forward_auth.response_headers.*, user_header]
-  what every client of the ingress sees: [sticky.cookie, realm, compress.*.*, cors.*.*]
+    [method, hash_by, remove.*, computed_headers.name, forward_auth.request_headers.*, forward_auth.response_headers.*, user_header]
+  what every client of the ingress sees: [sticky.cookie, sticky.domain, realm, compress.*.*, cors.*.*]
   images: [image, platform]
   hosts and addresses:
     [hostname, domainname, dns_search.*, dns_opt.*, rewrite.host, redirect.host, server_name, acme.email, acme.directory,
@@ -52,6 +52,8 @@ x-omitted:
     stdin_open stop_grace_period stop_signal storage_opt strategy strip subnet succeeded success_threshold suspend tcp
     timeout ttl tty uid ulimits update_config use_api_socket userns_mode uts verify weekly window yearly
     max_concurrency queue scale_down_after sleep_after
+    body_buffer connect_timeout http_only idle_timeout partitioned retry_statuses retry_timeout same_site secure
+    send_timeout transport
   names of other objects: >-
     backends ca certificate depends_on from gang ipc links mirror network_mode pid policy volumes_from
   read only by the client or the builder, or merged into other keys: >-
@@ -136,7 +138,8 @@ services:
           path: /api
           port: 80
           tls: {acme: {email: ops@example.com, directory: "https://ca.example.com/directory", dns: password, domain: public.example.com}}
-          sticky: {cookie: session, path: /api}
+          sticky: {cookie: session, path: /api, domain: example.com}
+          hash_by: "cookie:session"
           backend_tls: {server_name: inner}
           basic_auth: {secret: password, realm: shop, user_header: x-user}
           compress: {encodings: [gzip], size_min: 1k, types: [text/html], excluded_types: [text/csv]}

@@ -331,6 +331,7 @@ impl<'a> Handling<'a> {
         let cookie = rule.sticky.as_ref().map(|cookie| &cookie.name);
         self.steps
             .extend(cookie.map(|name| format!("keeps a client on one replica with the cookie {name}")));
+        self.steps.extend(balancing(rule));
         Ok(())
     }
 
@@ -377,6 +378,8 @@ impl<'a> Handling<'a> {
         }
         let start = Some(rule.timeout).filter(|timeout| !rule.is_stream && timeout.0 > 0);
         let timeouts = [
+            (rule.transport.connect_timeout, "a connection to a replica"),
+            (rule.transport.send_timeout, "a replica to read more of the body"),
             (start, "the start of a response"),
             (rule.backend_timeout, "each response of a backend"),
             (rule.request_timeout, "the whole response"),
@@ -414,6 +417,31 @@ impl<'a> Handling<'a> {
 
 fn redirected(status: u16, location: &str) -> Status<'static> {
     Status::new(Healthy, "redirected", format!("status {status} to {location}"))
+}
+
+/// Describes the settings that decide when and how a replica gets a request.
+fn balancing(rule: &IngressRule) -> Vec<String> {
+    let mut steps = Vec::new();
+    if rule.body_buffer.is_some() {
+        steps.push("receives the whole body before it chooses a replica".to_string());
+    }
+    if !rule.hash_by.is_empty() {
+        let sources: Vec<String> = rule.hash_by.iter().map(ToString::to_string).collect();
+        steps.push(format!(
+            "chooses the replica by a hash of the {}",
+            sources.join(" and ")
+        ));
+    }
+    steps.extend(rule.transport.idle_timeout.map(|timeout| match timeout.0 {
+        0 => "opens a new connection for each request".to_string(),
+        _ => format!("keeps an idle connection for {timeout}"),
+    }));
+    for status in &rule.transport.retry_statuses {
+        steps.push(format!(
+            "retries an idempotent request without a body after status {status}"
+        ));
+    }
+    steps
 }
 
 fn header_changes(message: &str, changes: &HeaderChanges) -> Vec<String> {

@@ -6,6 +6,8 @@
 
 mod computed;
 
+mod balancing;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -16,7 +18,7 @@ use crate::resource::{GatewaySpec, Listener, ListenerProtocol, Resource, RouteSp
 use crate::spec::{
     BACKEND_WEIGHT_MAX, BackendTls, BackendTrust, BasicAuth, Compression, Conditions, Cors, Filters, ForwardAuth,
     HeaderChanges, HostPattern, INGRESS_RETRIES_MAX, IngressRule, IngressTls, PathPattern, PathRewrite, Protections,
-    REDIRECT_STATUSES, RegexScope, SecretRef, StickyCookie, SubjectAltName, ValueMatch, WeightedBackend, compile_regex,
+    REDIRECT_STATUSES, RegexScope, SecretRef, SubjectAltName, ValueMatch, WeightedBackend, compile_regex,
 };
 use crate::{DurationMs, NAME_LENGTH_MAX, Name};
 
@@ -97,9 +99,7 @@ impl IngressRoutes {
         for secret in rule.secrets() {
             secret_ref(at, secret, self.is_derived);
         }
-        if let Some(cookie) = &rule.sticky {
-            sticky(at.key("sticky"), cookie);
-        }
+        balancing::check(at, rule);
         at.key("timeout").duration(rule.timeout);
         positive(at.key("request_timeout"), rule.request_timeout);
         positive(at.key("backend_timeout"), rule.backend_timeout);
@@ -530,19 +530,6 @@ fn cors(at: Field<'_>, cors: &Cors) {
     at.key("max_age").duration(cors.max_age);
 }
 
-fn sticky(at: Field<'_>, cookie: &StickyCookie) {
-    token(at.key("name"), &cookie.name);
-    at.key("name").length(cookie.name.len(), COOKIE_BYTES_MAX);
-    if let Some(path) = &cookie.path {
-        at.key("path").absolute_path(path);
-        url_part(at.key("path"), path);
-        if path.contains(';') {
-            at.key("path").reject("must not contain ';'");
-        }
-    }
-    at.key("max_age").duration(cookie.max_age);
-}
-
 fn header_changes(at: Field<'_>, changes: &HeaderChanges) {
     at.key("remove")
         .list(&changes.remove, ENTRIES_MAX, |at, name| changed_header(at, name));
@@ -672,6 +659,15 @@ mod tests {
             (
                 json!({ "sticky": { "name": "a", "path": "/;Domain=b" } }),
                 ".sticky.path",
+            ),
+            (
+                json!({ "sticky": { "name": "a", "attributes": { "domain": "a; Secure" } } }),
+                ".sticky.attributes.domain",
+            ),
+            (json!({ "hash_by": [{ "header": "a b" }] }), ".hash_by[0]"),
+            (
+                json!({ "transport": { "retry_statuses": [200] } }),
+                ".transport.retry_statuses[0]",
             ),
             (json!({ "path": "~(a{999}){999}" }), ".path"),
             (json!({ "protections": { "basic": {} } }), ".protections.basic"),

@@ -2,6 +2,7 @@
 
 pub(super) mod acme;
 mod backends;
+mod balancing;
 mod compression;
 mod computed;
 mod filters;
@@ -134,6 +135,7 @@ fn rule(at: &Cursor<'_>, service_name: &Name, spec: &ServiceSpec, context: &Cont
         rule.tls = at.read("tls", |at| tls(at, &rule.host, context));
     }
     rule.sticky = at.read("sticky", |at| sticky(at, service_name));
+    balancing::extend(at, &mut rule);
     rule.request_timeout = at.read("request_timeout", duration);
     rule.backend_timeout = at.read("backend_timeout", duration);
     rule.timeout = at.read("timeout", parsed).unwrap_or(INGRESS_TIMEOUT);
@@ -254,6 +256,7 @@ fn sticky(at: &Cursor<'_>, service_name: &Name) -> Option<StickyCookie> {
             .unwrap_or_else(|| default_cookie(service_name)),
         path: at.read("path", non_empty_text),
         max_age: at.read("max_age", duration),
+        attributes: balancing::cookie_attributes(at).into(),
     })
 }
 

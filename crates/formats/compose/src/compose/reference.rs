@@ -112,6 +112,7 @@ const EXTENSION: &[Mapping] = mappings! {
     "Service.ingress.sticky" => INGRESS_STICKY,
     "Service.ingress.tls" => INGRESS_TLS,
     "Service.ingress.tls.acme" => INGRESS_ACME,
+    "Service.ingress.transport" => INGRESS_TRANSPORT,
     "Service.init" => AUXILIARY,
     "Service.init.deploy" => AUXILIARY_DEPLOY,
     "Service.job" => JOB,

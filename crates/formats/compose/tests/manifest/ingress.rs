@@ -1,7 +1,7 @@
 //! Ingress rules from `x-gantry: {ingress: …}` and from Traefik labels.
 
 use gantry_model::DurationMs;
-use gantry_model::spec::{IngressRule, Scheme, StepBudget, UpstreamProtocol};
+use gantry_model::spec::{HashSource, IngressRule, SameSite, Scheme, StepBudget, UpstreamProtocol};
 
 use super::common::{line, load_texts};
 
@@ -22,6 +22,25 @@ fn rules(fields: &str) -> (Vec<IngressRule>, Vec<String>) {
 
 fn shown(rules: &[IngressRule]) -> Vec<String> {
     rules.iter().map(ToString::to_string).collect()
+}
+
+#[test]
+fn affinity_buffering_and_transport_are_read() {
+    let (rules, diagnostics) = rules(
+        "x-gantry:\n  ingress: {host: a, port: 80, hash_by: ['header:X-Room', client], body_buffer: 1m, \
+         sticky: {same_site: none, http_only: false}, transport: {idle_timeout: 0s, retry_statuses: [503]}}",
+    );
+    assert_eq!(diagnostics, Vec::<String>::new());
+    let rule = &rules[0];
+    assert_eq!(rule.hash_by, [HashSource::Header("x-room".into()), HashSource::Client]);
+    assert_eq!(rule.body_buffer.map(|size| size.0), Some(1 << 20));
+    assert_eq!(rule.transport.idle_timeout, Some(DurationMs::ZERO));
+    assert_eq!(rule.transport.retry_statuses, [503]);
+    let attributes = &rule.sticky.as_ref().expect("a cookie").attributes;
+    assert_eq!(
+        (attributes.same_site, attributes.allows_scripts),
+        (SameSite::None, true)
+    );
 }
 
 #[test]
@@ -228,6 +247,7 @@ fn invalid_rules_are_rejected() {
         ),
         ("[{host: a, port: 1, retires: 1}]", "unknown key 'retires'"),
         ("[{host: a, port: 1, sticky: {cookie: 'a b'}}]", "invalid cookie name"),
+        ("[{host: a, port: 1, hash_by: room}]", "cannot hash by 'room'"),
         (
             "[{host: a, port: 1}, {host: A, port: 2}]",
             "duplicate ingress rule for a/",

@@ -3,7 +3,7 @@
 use gantry_auth::{GROUP_AUTHENTICATED, Principal};
 use gantry_kube_objects::Status;
 use gantry_model::resource::{Kind, ResourceKey, Spec};
-use gantry_model::spec::{BackendTrust, IngressRule, PlainRequest, StepBudget, UpstreamProtocol};
+use gantry_model::spec::{BackendTrust, HashSource, IngressRule, PlainRequest, SameSite, StepBudget, UpstreamProtocol};
 use gantry_model::{ByteSize, DurationMs};
 use serde_json::{Map, Value, json};
 
@@ -89,6 +89,64 @@ fn outcome(cluster: &Cluster, url: &str, headers: &[(&str, &str)]) -> String {
         backends.collect::<Vec<_>>().join("+"),
         rewritten.as_deref().unwrap_or(path)
     )
+}
+
+#[test]
+fn affinity_has_its_cookie_attributes_and_its_hash_key() {
+    let annotations = [
+        ("affinity", "cookie"),
+        ("session-cookie-samesite", "None"),
+        ("session-cookie-secure", "true"),
+        ("session-cookie-domain", ".shop.test"),
+        ("upstream-hash-by", "${arg_room}-$http_x_team"),
+    ];
+    let mut cluster = with("Prefix /", &annotations);
+    let rule = rules(&cluster).remove(0);
+    assert_eq!(
+        rule.hash_by,
+        [HashSource::Query("room".into()), HashSource::Header("x-team".into())]
+    );
+    let attributes = rule.sticky.expect("a cookie").attributes;
+    assert_eq!(
+        (attributes.same_site, attributes.is_secure, attributes.domain.as_deref()),
+        (SameSite::None, Some(true), Some(".shop.test"))
+    );
+    for key in ["$geoip_city", "room"] {
+        assert!(
+            try_apply(&mut cluster, "web", "Prefix /", &[("upstream-hash-by", key)]).is_err(),
+            "{key}"
+        );
+    }
+}
+
+#[test]
+fn the_class_nginx_buffers_request_bodies_unless_that_is_disabled() {
+    for (value, expected) in [("", Some(ByteSize(64 << 10))), ("off", None)] {
+        let mut cluster = Cluster::new();
+        let ingress = json!({
+            "metadata": {"annotations": {"nginx.ingress.kubernetes.io/proxy-request-buffering": value}},
+            "spec": {"ingressClassName": "nginx", "defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}},
+        });
+        assert_eq!(cluster.try_apply("Ingress/web", &ingress.to_string()), Ok(()));
+        assert_eq!(rules(&cluster)[0].body_buffer, expected);
+    }
+}
+
+#[test]
+fn connections_and_retries_follow_their_annotations() {
+    let annotations = [
+        ("proxy-http-version", "1.0"),
+        ("client-body-buffer-size", "1m"),
+        ("proxy-connect-timeout", "7"),
+        ("proxy-next-upstream", "error http_503 non_idempotent"),
+    ];
+    let cluster = with("Prefix /", &annotations);
+    cluster.assert_warned("non_idempotent has no effect");
+    let rule = rules(&cluster).remove(0);
+    assert_eq!(rule.body_buffer, Some(ByteSize(1 << 20)));
+    assert_eq!(rule.transport.idle_timeout, Some(DurationMs::ZERO));
+    assert_eq!(rule.transport.connect_timeout, Some(DurationMs::secs(7)));
+    assert_eq!(rule.transport.retry_statuses, [503]);
 }
 
 #[test]

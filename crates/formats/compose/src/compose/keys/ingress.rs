@@ -10,6 +10,9 @@ pub(crate) const INGRESS: &[Key] = &[
     ("protocol", Supported),
     ("tls", Supported),
     ("sticky", Supported),
+    ("hash_by", Supported),
+    ("body_buffer", Supported),
+    ("transport", Supported),
     ("timeout", Supported),
     ("retries", Supported),
     ("redirect", Supported),
@@ -43,7 +46,23 @@ pub(crate) const INGRESS: &[Key] = &[
     ("request_timeout", Supported),
     ("backend_timeout", Supported),
 ];
-pub(crate) const INGRESS_STICKY: &[Key] = &[("cookie", Supported), ("path", Supported), ("max_age", Supported)];
+pub(crate) const INGRESS_STICKY: &[Key] = &[
+    ("cookie", Supported),
+    ("path", Supported),
+    ("max_age", Supported),
+    ("domain", Supported),
+    ("same_site", Supported),
+    ("secure", Supported),
+    ("http_only", Supported),
+    ("partitioned", Supported),
+];
+pub(crate) const INGRESS_TRANSPORT: &[Key] = &[
+    ("connect_timeout", Supported),
+    ("send_timeout", Supported),
+    ("idle_timeout", Supported),
+    ("retry_statuses", Supported),
+    ("retry_timeout", Supported),
+];
 pub(crate) const INGRESS_BACKEND: &[Key] = &[("service", Supported), ("port", Supported), ("weight", Supported)];
 pub(crate) const INGRESS_BACKEND_TLS: &[Key] = &[
     ("server_name", Supported),

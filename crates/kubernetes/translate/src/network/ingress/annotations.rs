@@ -163,8 +163,8 @@ pub(super) enum ValueError {
     ForeignSecret { own_namespace: String },
     #[error("only basic is supported")]
     AuthenticationType,
-    #[error("must be cookie")]
-    AffinityType,
+    #[error("must have a variable, such as $arg_room")]
+    ConstantKey,
     #[error("must be HTTP, HTTPS, GRPC or GRPCS")]
     BackendProtocol,
 }

@@ -1,9 +1,11 @@
 //! What the annotations and the class of an Ingress mean for its rules.
 
+mod balancing;
+
 use gantry_kube_objects::FieldError;
 use gantry_model::spec::{
-    BackendTls, BackendTrust, Cors, Filters, HostPattern, INGRESS_RETRIES_MAX, IngressRule, Mirror, PathPattern,
-    ProxyConventions, StickyCookie, UpstreamProtocol, UrlRedirect,
+    BackendTls, BackendTrust, Cors, Filters, HostPattern, IngressRule, Mirror, PathPattern, ProxyConventions,
+    UpstreamProtocol, UrlRedirect,
 };
 use gantry_model::{ByteSize, DurationMs};
 use serde_json::Value;
@@ -69,6 +71,7 @@ impl Settings {
                 "snippets cannot be enforced on encrypted connections",
             ));
         }
+        balancing::extend(&mut annotations, &mut template, has_nginx_class)?;
         let checks = &template.protections;
         if passes_tls_through && (checks.basic.is_some() || checks.forward.is_some() || !checks.rate_limits.is_empty())
         {
@@ -110,14 +113,9 @@ fn template(annotations: &mut Annotations<'_>, body_max: Option<ByteSize>) -> Re
     let mut rule = IngressRule::new(HostPattern::Any, PathPattern::all(), None);
     rule.protections = protections::read(annotations)?.into();
     rule.filters = filters(annotations)?.into();
-    rule.sticky = affinity(annotations)?;
     let body_max = annotations.read("proxy-body-size", size)?.or(body_max);
     rule.body_max = body_max.filter(|size| size.0 > 0);
     rule.timeout = seconds(annotations, "proxy-read-timeout")?.unwrap_or(rule.timeout);
-    if let Some(tries) = annotations.number::<u32>("proxy-next-upstream-tries")? {
-        // Zero stands for no limit.
-        rule.retries = tries.wrapping_sub(1).min(INGRESS_RETRIES_MAX);
-    }
     Ok(rule)
 }
 
@@ -202,28 +200,6 @@ fn cors(annotations: &mut Annotations<'_>) -> Result<Option<Cors>, FieldError> {
     cors.allows_credentials = annotations.flag("cors-allow-credentials")?.unwrap_or(true) && !is_public;
     cors.max_age = seconds(annotations, "cors-max-age")?.or(Some(DurationMs::secs(CORS_MAX_AGE_SECONDS.into())));
     Ok(Some(cors))
-}
-
-fn affinity(annotations: &mut Annotations<'_>) -> Result<Option<StickyCookie>, FieldError> {
-    let check = |text: &str| (text == "cookie").then_some(()).ok_or(ValueError::AffinityType);
-    if annotations.read("affinity", check)?.is_none() {
-        return Ok(None);
-    }
-    if annotations
-        .text("affinity-mode")
-        .is_some_and(|mode| mode != "persistent")
-    {
-        annotations.warn("affinity-mode", "has no effect: a session stays on its pod");
-    }
-    let expires = seconds(annotations, "session-cookie-expires")?;
-    Ok(Some(StickyCookie {
-        name: annotations
-            .text("session-cookie-name")
-            .unwrap_or("INGRESSCOOKIE")
-            .to_string(),
-        path: annotations.text("session-cookie-path").map(str::to_string),
-        max_age: seconds(annotations, "session-cookie-max-age")?.or(expires),
-    }))
 }
 
 /// Returns the HTTP version if it is specified, and whether the backends use TLS.

@@ -216,6 +216,11 @@ fn networking_guide_runs() {
 }
 
 #[test]
+fn error_pages_guide_runs() {
+    follow("ingress/pages.md", 1, &[("web:v1", WEB)]);
+}
+
+#[test]
 fn ingress_guide_runs() {
     follow("ingress.md", 2, &[("web:v1", WEB), ("api:v1", WEB)]);
 }

@@ -6,6 +6,7 @@
 mod changes;
 mod default_certificate;
 mod hostile;
+mod maintenance;
 mod uploads;
 
 use std::collections::BTreeSet;
@@ -146,8 +147,8 @@ fn host_and_path_rules_apply_on_every_node() {
             assert!(api.contains(&page.text), "{url}: {page:?}");
         }
         for (url, status, text) in [
-            ("http://unknown.test/", "404", "no route matches this host and path"),
-            ("http://idle.test/", "503", "no replica is ready"),
+            ("http://unknown.test/", "404", "404 Not Found"),
+            ("http://idle.test/", "503", "503 Service Unavailable"),
             ("http://safe.test/x?y", "308", ""),
         ] {
             let page = site.page(&node, url, &[]);

@@ -29,6 +29,7 @@ pub(crate) struct AccessRecord {
     service: String,
     replica: Option<ReplicaId>,
     attempts: u32,
+    pub(crate) error: Option<String>,
     request_id: Option<String>,
 }
 
@@ -56,6 +57,7 @@ impl AccessRecord {
             service: trace.service.clone(),
             replica: trace.replica,
             attempts: trace.attempts,
+            error: None,
             request_id: trace.request_id.clone(),
         }
     }
@@ -84,6 +86,7 @@ impl AccessRecord {
             service: &self.service,
             replica: self.replica.map(|replica| replica.to_string()),
             attempts: self.attempts,
+            error: self.error.as_deref(),
             request_id: self.request_id.as_deref(),
         });
     }

@@ -3,7 +3,8 @@
 use std::borrow::Cow;
 
 use gantry_model::spec::{
-    Expression, IngressRule, Meter, PathPattern, PathRewrite, RegexError, RegexScope, Scheme, WorkError, compile_regex,
+    Expression, IngressRule, Meter, PathPattern, PathRewrite, RegexError, RegexScope, Scheme, WeightedBackend,
+    WorkError, compile_regex,
 };
 use gantry_model::url_path::{self, PathError};
 use hyper::header::{HeaderName, HeaderValue};
@@ -22,6 +23,9 @@ pub(crate) struct Filters {
     pub(crate) response_headers: HeaderEdits,
     pub(crate) hsts: Option<HeaderValue>,
     pub(crate) mirrors: Vec<Mirror>,
+    pub(crate) fallback: Option<Backend>,
+    /// One for each error page.
+    pub(crate) page_backends: Vec<Option<Backend>>,
     rewrite: Option<Rewrite>,
     redirect_path: Option<Rewrite>,
     url_patterns: Vec<Expression>,
@@ -122,6 +126,11 @@ impl Filters {
             });
         }
         let hsts = spec.hsts.as_deref().map(HeaderValue::try_from).transpose();
+        let backend = |spec: &WeightedBackend| Backend::new(spec, setting, index, snapshot);
+        let page_backends = spec
+            .error_pages
+            .iter()
+            .map(|page| page.backend.as_ref().map(backend).transpose());
         let redirect_path = spec.redirect.as_ref().and_then(|redirect| redirect.path.as_ref());
         let redirects = spec.url_redirects.iter();
         let url_patterns = redirects.map(|redirect| expression(&redirect.pattern, previous));
@@ -135,6 +144,8 @@ impl Filters {
             response_headers: HeaderEdits::new(&spec.response_headers)?,
             hsts: hsts.map_err(|_| FilterError::Hsts)?,
             mirrors,
+            fallback: spec.fallback.as_ref().map(backend).transpose()?,
+            page_backends: page_backends.collect::<Result<_, _>>()?,
             rewrite: spec.rewrite_path.as_ref().map(rewrite).transpose()?,
             redirect_path: redirect_path.map(rewrite).transpose()?,
             rewrite_patterns: rewrite_patterns.collect::<Result<_, _>>()?,

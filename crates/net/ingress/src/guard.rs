@@ -43,7 +43,7 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// Maximum length of a URL or header after its variables are replaced: that of a request head.
 const EXPANDED_BYTES_MAX: usize = 64 << 10;
 /// What is encoded in the value of a query parameter.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+pub(crate) const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// The headers that describe a request to the service: those of Traefik, then those of ingress-nginx. A service that understands both
 /// must not find a client's value in either.

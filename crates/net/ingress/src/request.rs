@@ -3,6 +3,8 @@
 //! **Invariant:** a request is forwarded only by the rule that has admitted it. If its rule changes before a replica has received it,
 //! the request starts over with the new table. Filters therefore never modify the request itself.
 
+mod unavailable;
+
 use std::cell::OnceCell;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -96,9 +98,7 @@ pub(crate) async fn handle(
         response = too_many_requests(exceeded, request.version);
     }
     let status = response.status().as_u16();
-    if status >= 400 && grpc::is_call(request) {
-        reply::translate_to_grpc(&mut response);
-    }
+    let error = reply::present(request, &mut response);
     let trace = &mut open.progress.trace;
     trace.first_byte_us = (worker.clock)();
     match &trace.stats {
@@ -106,7 +106,8 @@ pub(crate) async fn handle(
         None => drop(worker.common.unrouted.fetch_add(1, Relaxed)),
     }
     if worker.common.log.is_some() {
-        let record = AccessRecord::new(&worker.common, client, request, trace, status);
+        let mut record = AccessRecord::new(&worker.common, client, request, trace, status);
+        record.error = error;
         response.body_mut().record(Box::new(record));
     }
     drop(open);
@@ -211,16 +212,10 @@ async fn route(
             return Ok(matched.own(too_many_requests(exceeded, parts.version), progress));
         }
         if let Some(mut response) = matched.respond(progress).await {
-            matched.inherit_hsts(&mut response);
-            if let Some(filters) = &rule.filters {
-                if let Some(cors) = &rule.spec.filters.cors {
-                    cors::apply(cors, parts, response.headers_mut());
-                }
-                filters.response_headers.apply(response.headers_mut());
-                if let Some(value) = filters.hsts.as_ref().filter(|_| client_info.is_https) {
-                    response.headers_mut().insert(STRICT_TRANSPORT_SECURITY, value.clone());
-                }
+            if response.status().as_u16() >= 400 && !rule.spec.filters.error_pages.is_empty() {
+                response = Box::pin(matched.page_request().replace(response)).await;
             }
+            matched.edit_headers(&mut response);
             if let Some(computed) = &computed {
                 computed.change_response(&mut response);
             }
@@ -310,6 +305,9 @@ impl Matched<'_> {
         if spec.filters.cors.is_some() && cors::is_preflight(self.request.parts) {
             return Some(self.own(text(StatusCode::NO_CONTENT, ""), progress));
         }
+        if let Some(response) = self.maintenance() {
+            return Some(self.own(response, progress));
+        }
         let mut admission = Admission::default();
         if self.rule.authentication.is_some() && self.is_challenge(progress) {
             admission = Admission::anonymous(&spec.protections);
@@ -360,7 +358,7 @@ impl Matched<'_> {
         let sticky = spec.sticky.as_ref();
         let sticky = sticky.and_then(|cookie| headers::cookie(&self.request.parts.headers, &cookie.name)?.parse().ok());
         let hash = affinity::hash(&spec.hash_by, self.target, self.request.client_info.address);
-        let backend = self.choose_backend(sticky, hash);
+        let backend = self.or_fallback(self.choose_backend(sticky, hash));
         let with_prefix = filters
             .as_ref()
             .map(|filters| filters.with_prefix(spec, self.request.path, edits, &self.meter()));
@@ -521,6 +519,20 @@ impl Matched<'_> {
             && !self.rule.setting.is_attached
             && self.request.parts.uri.path() == self.target.path
             && !progress.has_body
+    }
+
+    /// Applies the rule's changes to the headers of a response.
+    fn edit_headers(&self, response: &mut Response<ServerBody>) {
+        self.inherit_hsts(response);
+        if let Some(filters) = &self.rule.filters {
+            if let Some(cors) = &self.rule.spec.filters.cors {
+                cors::apply(cors, self.request.parts, response.headers_mut());
+            }
+            filters.response_headers.apply(response.headers_mut());
+            if let Some(value) = filters.hsts.as_ref().filter(|_| self.request.client_info.is_https) {
+                response.headers_mut().insert(STRICT_TRANSPORT_SECURITY, value.clone());
+            }
+        }
     }
 
     /// Adds the `Strict-Transport-Security` of the host to a response over HTTPS that has none.

@@ -119,6 +119,7 @@ impl Choices<'_> {
             created_at: Timestamp(self.of(&[1, 2])),
             attachments: (0..self.below(3)).map(|_| self.attachment()).collect(),
             rules: (0..=self.below(4)).map(|_| self.rule()).collect(),
+            maintenance: None,
             challenges: BTreeMap::new(),
         }
     }

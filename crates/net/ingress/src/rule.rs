@@ -101,11 +101,17 @@ impl Rule {
         let backends = keep_error(backends.collect::<Result<Vec<_>, _>>(), &mut error).unwrap_or_default();
         let known = previous.and_then(|previous| previous.filters.as_deref());
         let filters = (!spec.filters.is_default()).then(|| Filters::new(spec, setting, index, snapshot, known));
-        let filters = filters.and_then(|filters| keep_error(filters, &mut error));
+        let mut filters = filters.and_then(|filters| keep_error(filters, &mut error));
         let authentication = Authentication::new(&spec.protections, setting, index, snapshot);
         let authentication = keep_error(authentication, &mut error).flatten();
         let fixed = spec.filters.fixed_response.as_ref().map(|fixed| fixed.status);
         let refusal = fixed.or(error.is_some().then_some(500));
+        let header_bytes = header_bytes(spec, filters.as_ref(), &backends);
+        let backends = Backends::new(backends, &setting.source, previous.map(|previous| &previous.backends));
+        if let Some(fallback) = filters.as_mut().and_then(|filters| filters.fallback.as_mut()) {
+            // Only the counters of the rule's backends are reported.
+            fallback.stats = Arc::clone(&backends.first().stats);
+        }
         Arc::new(Self {
             spec: spec.clone(),
             setting: Arc::clone(setting),
@@ -113,9 +119,9 @@ impl Rule {
             refusal: refusal.map(|status| StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)),
             lacks_room: false,
             secret_bytes: parsed_secret_bytes(spec, snapshot),
-            header_bytes: header_bytes(spec, filters.as_ref(), &backends),
+            header_bytes,
             error,
-            backends: Backends::new(backends, &setting.source, previous.map(|previous| &previous.backends)),
+            backends,
             filters: filters.map(Box::new),
             authentication,
             matcher,
@@ -252,6 +258,7 @@ fn header_bytes(spec: &IngressRule, filters: Option<&Filters>, backends: &[Backe
     });
     let of_backends = backends
         .iter()
+        .chain(filters.and_then(|filters| filters.fallback.as_ref()))
         .map(|backend| backend.request_headers.bytes() + backend.response_headers.bytes());
     let cors = spec.filters.cors.iter();
     let lists = cors.flat_map(|cors| [&cors.methods, &cors.headers, &cors.exposed_headers]);

@@ -18,6 +18,7 @@ use imbl::{OrdMap, OrdSet, Vector};
 use crate::backends::{Backend, Setting};
 use crate::budget::Account;
 use crate::index::Index;
+use crate::maintenance::MaintenanceIndex;
 use crate::namespaces::Namespaces;
 use crate::rule::{Rule, parsed_secret_bytes, parsed_secrets};
 use crate::scope::Scope;
@@ -45,6 +46,7 @@ pub struct Table {
     /// The owners with a rule for whose regular expressions there was no room.
     without_room: OrdSet<Owner>,
     namespaces: Namespaces,
+    pub(crate) maintenance: MaintenanceIndex,
     /// The rules that its predecessor had and it has not.
     replaced: Vector<Weak<Rule>>,
 }
@@ -123,9 +125,10 @@ impl Table {
         changed.extend(self.dependents(&delta));
         changed.sort_unstable();
         changed.dedup();
+        let mut table = self.clone();
+        table.maintenance.update(&self.snapshot, &delta);
         let mut snapshot = self.snapshot.clone();
         snapshot.apply(delta);
-        let mut table = self.clone();
         table.replaced.clear();
         for owner in changed {
             table.update(owner, &snapshot);
@@ -585,6 +588,7 @@ mod tests {
             created_at: Timestamp(0),
             attachments: Vec::new(),
             rules: vec![rule; 5],
+            maintenance: None,
             challenges: BTreeMap::new(),
         };
         let table = table.updated(SnapshotDelta {

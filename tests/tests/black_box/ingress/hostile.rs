@@ -71,7 +71,7 @@ fn the_ingress_resists_forged_headers_unread_responses_and_large_expressions() {
     let expressions = apply_large_expressions(&cluster);
     assert_eq!(
         [forged.as_str(), bracketed.trim(), flooded.trim(), expressions.as_str()],
-        ["upgrade= port=80 prefix=", "invalid host", "429", "refused"]
+        ["upgrade= port=80 prefix=", "400 Bad Request", "429", "refused"]
     );
 }
 

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_kube_translate::gateway::{UnattachedRoute, unattached_routes};
 use gantry_leader::dispatch::{
-    EndpointStatus, Overlaps, attached_listener, default_tls, is_ingress_unserved, listeners, secret_version,
+    EndpointStatus, Overlaps, attached_listener, default_tls, is_ingress_unserved, listeners, maintenance_of,
+    secret_version,
 };
 use gantry_model::notification::{Alert, AlertKind};
 use gantry_model::resource::Kind;
@@ -199,7 +200,13 @@ fn unserved() -> api::SummaryStatus {
 fn summary(state: &State, row: Rule<'_>, endpoints: Option<&EndpointStatus>, now: Timestamp) -> RouteSummary {
     let (ready, reason) = endpoints.map_or((0, None), |status| (status.ready, status.problem.as_deref()));
     let is_forwarded = row.ingress.filters.redirect.is_none() && !row.ingress.backends.is_empty();
+    let maintenance = maintenance_of(state, row.route.namespace, &row.ingress.host.to_string());
     let serving = match reason {
+        None if maintenance.is_some() && !row.ingress.is_stream => Status::new(
+            Degraded,
+            "in maintenance",
+            "end it with `gantry ingress maintenance off`",
+        ),
         Some(reason) => Status::new(Failed, "broken", reason),
         None if row.ingress.filters.respond.is_some() => Status::new(Healthy, "responding", ""),
         None if !is_forwarded => Status::new(Healthy, "redirecting", ""),

@@ -5,7 +5,7 @@
 use std::fmt::{self, Display};
 use std::net::IpAddr;
 
-use gantry_leader::dispatch::{EndpointStatus, PortFault};
+use gantry_leader::dispatch::{EndpointStatus, PortFault, maintenance_of};
 use gantry_model::plural;
 use gantry_model::spec::{
     ConditionalRewrite, HeaderChanges, HeaderTarget, HostPattern, HttpRequest, IngressRule, PathRewrite, PlainRequest,
@@ -121,6 +121,9 @@ impl<'a> Handling<'a> {
                 return Status::new(Healthy, "answered", "the ingress answers the preflight request");
             }
         }
+        if let Some(status) = self.maintenance() {
+            return status;
+        }
         if !is_challenge {
             self.authenticate();
         }
@@ -159,7 +162,43 @@ impl<'a> Handling<'a> {
             return Ok(redirected(status, &location));
         }
         self.change(rewritten.map(|(_, target)| target))?;
-        Ok(self.forward())
+        let status = self.forward();
+        self.replace_errors();
+        Ok(status)
+    }
+
+    /// Returns the outcome if the site is in maintenance.
+    fn maintenance(&self) -> Option<Status<'static>> {
+        let namespace = self.owner.namespace;
+        let site = maintenance_of(self.state, namespace, &self.visit.request.host)?;
+        if self.rule.is_stream || self.rule.solves_challenge(&self.visit.request) {
+            return None;
+        }
+        let remedy = format!("gantry ingress maintenance off -n {namespace} '{}'", site.host);
+        Some(Status::new(
+            Degraded,
+            "in maintenance",
+            format!("{}; end it with `{remedy}`", site.action()),
+        ))
+    }
+
+    fn replace_errors(&mut self) {
+        let filters = &self.rule.filters;
+        if let Some(fallback) = &filters.fallback {
+            self.steps.push(format!(
+                "forwards to {} while a backend has no replica",
+                self.describe(fallback)
+            ));
+        }
+        for page in &filters.error_pages {
+            let source = match (&page.backend, &page.html) {
+                (Some(backend), _) => format!("a page from {}", self.describe(backend)),
+                (None, Some(_)) => "a stored page".to_string(),
+                (None, None) => "the built-in page".to_string(),
+            };
+            self.steps
+                .push(format!("shows {source} for status {}", status_ranges(&page.statuses)));
+        }
     }
 
     /// Returns the most specific rules of the namespace that ask for a certificate for the host.
@@ -451,6 +490,17 @@ fn header_changes(message: &str, changes: &HeaderChanges) -> Vec<String> {
     let all = removed.chain(set).chain(added);
     all.map(|(verb, name)| format!("{verb} the {message} header {name}"))
         .collect()
+}
+
+/// Lists statuses like `404, 500-599`.
+fn status_ranges(statuses: &[u16]) -> String {
+    let ranges = statuses
+        .chunk_by(|first, next| first + 1 == *next)
+        .map(|range| match range {
+            [first, .., last] => format!("{first}-{last}"),
+            single => list(single),
+        });
+    list(&Vec::from_iter(ranges))
 }
 
 fn percent(part: u64, total: u64) -> String {

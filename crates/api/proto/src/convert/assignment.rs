@@ -50,7 +50,7 @@ list!(Ipv4Addr => internal::AddressList);
 message! { assignment::FrontendIngress => internal::FrontendIngress }
 
 message! { assignment::RouteAssignment => internal::RouteAssignment {
-    id, namespace, name => long_name, created_at as created_at_ms, attachments, rules, challenges,
+    id, namespace, name => long_name, created_at as created_at_ms, attachments, rules, maintenance, challenges,
 } }
 
 message! { assignment::GatewayAssignment => internal::GatewayAssignment {

@@ -59,6 +59,7 @@ oneof! { spec::PathRewrite => api::PathRewrite, kind: api::path_rewrite::Kind {
     Full(full), Prefix(prefix), Regex { pattern, replacement } in api::path_rewrite::Regex,
 } }
 message! { spec::ErrorPage => api::ErrorPage }
+message! { spec::Maintenance => api::SiteMaintenance }
 message! { spec::Mirror => api::RequestMirror }
 message! { spec::Compression => api::Compression }
 enumeration! { spec::ContentEncoding => api::ContentEncoding { Zstd, Brotli, Gzip } }

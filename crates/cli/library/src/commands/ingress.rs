@@ -1,4 +1,6 @@
-//! `gantry ingress`: HTTP routing rules and request statistics.
+//! `gantry ingress`: HTTP routing rules, request statistics and maintenance.
+
+mod maintenance;
 
 use std::collections::BTreeSet;
 
@@ -6,8 +8,8 @@ use clap::{Args, Subcommand};
 use gantry_client::{Client, Engine};
 use gantry_model::object::NodeStatus;
 use gantry_model::resource::{Attachment, Kind, Spec};
-use gantry_model::spec::{IngressRule, IngressTls};
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::spec::{IngressRule, IngressTls, Maintenance};
+use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::Empty;
 use serde_json::json;
 
@@ -22,6 +24,9 @@ use crate::workflows::resources::namespace_of;
 pub enum Command {
     /// List the ingress rules of all services and routes
     Ls,
+    /// Start or end the maintenance of a site
+    #[command(subcommand)]
+    Maintenance(maintenance::Command),
     /// Show request counts and latencies per node and rule
     Stats(StatsArgs),
 }
@@ -38,6 +43,7 @@ pub struct StatsArgs {
 pub async fn run(global: &Global, command: Command) -> Outcome {
     match command {
         Command::Ls => list(global).await,
+        Command::Maintenance(command) => maintenance::run(global, command).await,
         Command::Stats(args) => stats(global, args.node).await,
     }
 }
@@ -46,15 +52,7 @@ async fn list(global: &Global) -> Outcome {
     let client = Client::open(global).await?;
     let mut table =
         Table::new(&["HOST", "PATH", "OWNER", "TARGET", "TLS", "GATEWAY"]).wide(&["STICKY", "TIMEOUT", "RETRIES"]);
-    let mut owned = BTreeSet::new();
-    for service in client.services(&global.namespace()).await? {
-        let name = format!("{}/{}", service.namespace, service.name);
-        for rule in &service.spec.ingress {
-            let cells = cells((&name, &service.name), rule, rule.tls.as_ref().map(certificate), &[]);
-            table.push(rule.to_string(), cells, json!({ "service": name, "rule": rule }));
-            owned.insert(name.clone());
-        }
-    }
+    let services = client.services(&global.namespace()).await?;
     let routes = match client.list_resources(Kind::Route, &global.namespace()).await {
         Err(error) if error.code == ErrorCode::Denied => {
             output::note("warning: only the rules of services are shown, because you may not list routes");
@@ -62,6 +60,35 @@ async fn list(global: &Global) -> Outcome {
         }
         routes => routes?,
     };
+    let sites = maintenance::all(&routes);
+    for (namespace, site) in &sites {
+        let host = site.host.to_string();
+        let name = format!("{namespace}/{}", Maintenance::route_name(&site.host));
+        let action = site.action();
+        let cells = [
+            host.as_str(),
+            "-",
+            name.as_str(),
+            action.as_str(),
+            "-",
+            "-",
+            "-",
+            "-",
+            "-",
+        ]
+        .map(String::from);
+        table.push(host, cells, json!({ "route": name, "maintenance": site }));
+    }
+    let mut owned = BTreeSet::new();
+    for service in services {
+        let name = format!("{}/{}", service.namespace, service.name);
+        for rule in &service.spec.ingress {
+            let target = maintenance::target(&sites, service.namespace.as_str(), &service.name, rule);
+            let cells = cells(&name, target, rule, rule.tls.as_ref().map(certificate), &[]);
+            table.push(rule.to_string(), cells, json!({ "service": name, "rule": rule }));
+            owned.insert(name.clone());
+        }
+    }
     for route in &routes {
         let Spec::Route(spec) = &route.spec else { continue };
         let namespace = namespace_of(route);
@@ -71,10 +98,11 @@ async fn list(global: &Global) -> Outcome {
         }
         for rule in &spec.rules {
             let secret = rule.tls.as_ref().map(|tls| tls.secret.source.to_string());
+            let target = maintenance::target(&sites, namespace, &route.metadata.name, rule);
             let json = json!({ "route": name, "attachments": spec.attachments, "rule": rule });
             table.push(
                 rule.to_string(),
-                cells((&name, &route.metadata.name), rule, secret, &spec.attachments),
+                cells(&name, target, rule, secret, &spec.attachments),
                 json,
             );
         }
@@ -86,7 +114,8 @@ async fn list(global: &Global) -> Outcome {
 }
 
 fn cells(
-    (qualified, name): (&str, &Name),
+    qualified: &str,
+    target: String,
     rule: &IngressRule,
     secret: Option<String>,
     attachments: &[Attachment],
@@ -95,7 +124,7 @@ fn cells(
         rule.host.to_string(),
         path(rule),
         qualified.to_string(),
-        rule.action(name),
+        target,
         secret.unwrap_or_else(|| if rule.asks_for_certificate() { "default" } else { "-" }.to_string()),
         gateways(attachments),
         rule.sticky.as_ref().map_or("-", |cookie| &cookie.name).to_string(),

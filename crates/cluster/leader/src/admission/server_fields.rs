@@ -89,7 +89,7 @@ structs! {
         server: status certificates;
     }
     ListedEndpoint { client: address ports hostname; server: replica; }
-    RouteSpec { client: attachments rules; server: certificates; }
+    RouteSpec { client: attachments rules maintenance; server: certificates; }
     SecretRef { client: source namespace; server: id; }
 
     Acme { client: directory email dns; }
@@ -129,6 +129,7 @@ structs! {
     IngressTls { client: secret key acme; }
     Isolation { client: nodes hosts ports allowed_addresses allowed_namespaces; }
     Listener { client: name port protocol host certificates client_validation; }
+    Maintenance { client: host allow retry_after html; }
     Mirror { client: backend numerator denominator; }
     NamespaceSpec { client: pod_security allows_link_local isolation; }
     OwnerReference { client: kind name uid; }

@@ -42,7 +42,7 @@ pub use network_policy::build_egress;
 pub use overlaps::Overlaps;
 pub use peers::Page;
 pub use port_fault::PortFault;
-pub use routes::{attached_listener, listeners, secret_version};
+pub use routes::{attached_listener, listeners, maintenance_of, secret_version};
 pub use sent::HashedAssignment;
 pub use set::AssignmentDelta;
 pub(crate) use set::NodeSet;

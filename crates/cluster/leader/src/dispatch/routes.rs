@@ -5,7 +5,9 @@
 
 use gantry_model::assignment::{GatewayAssignment, RouteAssignment};
 use gantry_model::resource::{Attachment, Kind, Listener};
-use gantry_model::spec::{BackendRef, DataKind, EndpointMode, IngressRule, Protocol, ResolvedBackend, SecretRef};
+use gantry_model::spec::{
+    BackendRef, DataKind, EndpointMode, HostPattern, IngressRule, Maintenance, Protocol, ResolvedBackend, SecretRef,
+};
 use gantry_model::{DataId, Name, ServiceId};
 use gantry_state::{Claimant, Frontend, Source, State};
 
@@ -36,9 +38,24 @@ pub fn route_assignment(state: &State, id: ServiceId) -> Option<RouteAssignment>
         created_at: route.created_at,
         attachments: spec.attachments.clone(),
         rules,
+        maintenance: spec.maintenance.clone(),
         challenges: challenges
             .map(|(token, response)| (token.clone(), response.clone()))
             .collect(),
+    })
+}
+
+/// Returns the namespace's most specific maintenance for a host.
+#[must_use]
+pub fn maintenance_of<'a>(state: &'a State, namespace: &Name, host: &str) -> Option<&'a Maintenance> {
+    HostPattern::all_matching(host).into_iter().find_map(|pattern| {
+        let name = Name::long(Maintenance::route_name(&pattern)).ok()?;
+        let Source::Route(spec) = state.stored_claimant(Kind::Route, namespace, &name)?.source else {
+            return None;
+        };
+        spec.maintenance
+            .as_ref()
+            .filter(|maintenance| maintenance.host == pattern)
     })
 }
 

@@ -275,7 +275,23 @@ fn resources() -> Vec<Resource> {
     let namespaced = namespaced
         .into_iter()
         .map(|spec| Resource::new(Some(name("shop")), name("sample"), spec));
-    cluster_scoped.chain(namespaced).collect()
+    cluster_scoped.chain(namespaced).chain(routes_with_pages()).collect()
+}
+
+fn routes_with_pages() -> [Resource; 2] {
+    let backend = json!({ "target": { "frontend": "web", "port": 80 } });
+    let pages = json!([
+        { "statuses": [503], "html": "Sorry" },
+        { "statuses": [404], "backend": backend, "path": "/{status}", "status": 410, "relays_status": true },
+    ]);
+    let rule = json!({ "host": "pages.test", "path": "/", "filters": { "fallback": backend, "error_pages": pages } });
+    let retry_after = DurationMs::secs(300);
+    let site = json!({ "host": "pages.test", "allow": ["192.0.2.0/24"], "retry_after": retry_after, "html": "Soon" });
+    [
+        ("pages", json!({ "rules": [rule] })),
+        ("maintenance-pages.test", json!({ "rules": [], "maintenance": site })),
+    ]
+    .map(|(route, spec)| Resource::new(Some(name("shop")), name(route), Spec::Route(record(spec))))
 }
 
 fn registry() -> [RegistryObject; 3] {

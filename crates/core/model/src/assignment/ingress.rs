@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::resource::{Attachment, Listener};
-use crate::spec::{IngressRule, PortMapping, RuleSource, SecretRef};
+use crate::spec::{IngressRule, Maintenance, PortMapping, RuleSource, SecretRef};
 use crate::{Name, ReplicaId, ServiceId, Timestamp};
 
 /// A stored route as seen by a node's ingress.
@@ -25,6 +25,9 @@ pub struct RouteAssignment {
     pub attachments: Vec<Attachment>,
     /// Its rules.
     pub rules: Vec<IngressRule>,
+    /// See [`crate::resource::RouteSpec::maintenance`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub maintenance: Option<Maintenance>,
     /// See [`FrontendIngress::challenges`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub challenges: BTreeMap<String, String>,

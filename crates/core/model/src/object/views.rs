@@ -87,6 +87,7 @@ impl Service {
             let route = RouteSpec {
                 attachments: Vec::new(),
                 rules,
+                maintenance: None,
                 certificates: CertificateStatus::clone(&self.certificates),
             };
             self.owned(2, Spec::Route(Box::new(route)))

@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{CertificateStatus, ServiceNetwork, TrafficPolicy};
 use crate::cluster_network::POD_NETWORK;
-use crate::spec::{Balance, EndpointMode, IngressRule, NetworkAttachment, PortMapping, PortMode, PortSpec};
+use crate::spec::{
+    Balance, EndpointMode, IngressRule, Maintenance, NetworkAttachment, PortMapping, PortMode, PortSpec,
+};
 use crate::{BoxedOrDefault, Name, ReplicaId, SmallMap};
 
 /// A name, virtual IPs and published ports for the ready replicas that a selector matches, and for the endpoints that a client lists.
@@ -117,6 +119,9 @@ pub struct RouteSpec {
     pub attachments: Vec<Attachment>,
     /// The rules. Their backends name frontends, and their secrets resolve to the newest version.
     pub rules: Vec<IngressRule>,
+    /// If set, the route has neither rules nor attachments.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub maintenance: Option<Maintenance>,
     /// The status of ACME orders for the hosts. Set by the server.
     #[serde(default)]
     pub certificates: CertificateStatus,

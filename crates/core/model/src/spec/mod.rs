@@ -72,11 +72,12 @@ pub use ingress::{
     BackendTls, BackendTransport, BackendTrust, BasicAuth, Compression, ComputedHeader, ConditionalRewrite, Conditions,
     ContentEncoding, CookieAttributes, Cors, DirectResponse, ErrorPage, Expression, Filters, FixedResponse,
     ForwardAuth, HOST_LENGTH_MAX, HashSource, HeaderChanges, HeaderTarget, HostPattern, HttpRequest, INGRESS_RETRIES,
-    INGRESS_RETRIES_MAX, INGRESS_TIMEOUT, IngressRule, IngressTls, Matcher, Meter, Mirror, Mismatch, PAGE_BYTES_MAX,
-    PathPattern, PathRewrite, PatternError, PlainRequest, Precedence, Protections, ProxyConventions, REDIRECT_STATUSES,
-    REQUEST_STEPS_MAX, RateLimit, Redirect, RegexError, RegexScope, RequestVariables, ResolvedBackend, RuleSource,
-    SameSite, Scheme, SecretRef, StepBudget, StickyCookie, SubjectAltName, UnknownEncoding, UpstreamProtocol,
-    UrlRedirect, ValueMatch, WeightedBackend, WorkError, challenge_token, compile_regex, is_variable, split_template,
+    INGRESS_RETRIES_MAX, INGRESS_TIMEOUT, IngressRule, IngressTls, Maintenance, Matcher, Meter, Mirror, Mismatch,
+    PAGE_BYTES_MAX, PathPattern, PathRewrite, PatternError, PlainRequest, Precedence, Protections, ProxyConventions,
+    REDIRECT_STATUSES, REQUEST_STEPS_MAX, RateLimit, Redirect, RegexError, RegexScope, RequestVariables,
+    ResolvedBackend, RuleSource, SameSite, Scheme, SecretRef, StepBudget, StickyCookie, SubjectAltName,
+    UnknownEncoding, UpstreamProtocol, UrlRedirect, ValueMatch, WeightedBackend, WorkError, challenge_token,
+    compile_regex, is_variable, split_template,
 };
 pub use job::{
     CONDITION_DISRUPTED, ConditionPattern, FailureEffect, FailureRule, IndexRange, JobSpec, OneOff, SuccessRule,

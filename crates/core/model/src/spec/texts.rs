@@ -95,8 +95,8 @@ structs! {
             shm_size writable_layer writable_layer_limit oom_score_adj domainname devices cdi_devices
             device_cgroup_rules pid ipc uts cgroup userns seccomp_profile apparmor_profile system_paths_unconfined log;
     }
-    ErrorPage { Hidden: html path; Other: statuses backend status relays_status; }
     DirectResponse { Hidden: body content_type; Other: status; }
+    ErrorPage { Hidden: path; Other: statuses html backend status relays_status; }
     ExecHook { Hidden: command environment; Other: user privileged working_dir; }
     ForwardAuth { Hidden: url sign_in; Other: backend method request_headers response_headers relays_denial; }
     HeaderChanges { Hidden: set add; Other: remove; }

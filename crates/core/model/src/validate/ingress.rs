@@ -5,6 +5,7 @@
 //! **Invariant:** only a derived resource refers to another namespace, except for an authentication service, which is a reserved setting.
 
 mod computed;
+mod pages;
 
 mod balancing;
 
@@ -81,6 +82,7 @@ impl IngressRoutes {
         self.conditions(at.key("conditions"), &rule.conditions);
         self.backends(at.key("backends"), rule);
         self.protections(at.key("protections"), &rule.protections);
+        pages::check_filters(at.key("filters"), &rule.filters);
         self.filters(at.key("filters"), &rule.filters, &rule.path);
         if self.is_attached && (rule.filters.wants_default_certificate || rule.filters.prefers_https) {
             at.key("filters").reject_with(
@@ -295,7 +297,9 @@ pub(super) fn check_route(at: Field<'_>, resource: &Resource, spec: &RouteSpec) 
             other_namespace(at, is_foreign.then_some(&attachment.namespace), is_derived);
             listener_name(at.key("listener"), &attachment.listener);
         });
-    if spec.rules.is_empty() {
+    if let Some(maintenance) = &spec.maintenance {
+        pages::check_maintenance(at.key("maintenance"), resource, spec, maintenance);
+    } else if spec.rules.is_empty() {
         at.key("rules").reject("must not be empty");
     }
     if is_derived && spec.attachments.is_empty() {

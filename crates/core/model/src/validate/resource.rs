@@ -203,6 +203,7 @@ fn check_for_kind(at: Field<'_>, resource: &Resource) {
         kind,
         Kind::Config | Kind::Secret | Kind::Generic | Kind::Role | Kind::RoleBinding
     ) && !resource.is_derived()
+        && !matches!(&resource.spec, Spec::Route(route) if route.maintenance.is_some())
     {
         at.key("name").length(metadata.name.as_str().len(), NAME_LENGTH_MAX);
     }

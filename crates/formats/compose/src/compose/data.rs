@@ -72,6 +72,36 @@ pub(crate) fn contents(root: &Cursor<'_>, kind: Kind, context: &Context<'_>) -> 
     declared.all_entries().iter().filter_map(read).collect()
 }
 
+/// Reads the content of the config that `at` names, for a setting that stores its own copy.
+pub(super) fn config_text(at: &Cursor<'_>, context: &Context<'_>) -> Option<String> {
+    let source = name(at)?;
+    let known = &context.configs;
+    if !Context::check_declared(at, "config", &source, known.contains(&source), known.iter()) {
+        return None;
+    }
+    let root = at.top();
+    let declared = root.get("configs")?;
+    let entries = declared.all_entries();
+    let entry = entries
+        .iter()
+        .find(|entry| to_name(entry.key()).is_ok_and(|own| own == source))?;
+    let (is_external, _) = shared(entry, &source, &context.namespace);
+    if is_external {
+        at.error_with(
+            format!("config '{source}' is external, but its content is needed here"),
+            "give it a `file` or `content`",
+        );
+        return None;
+    }
+    let bytes = content(entry, Kind::Config, false, Some(context))??;
+    let Ok(text) = String::from_utf8(bytes.0) else {
+        at.error_with(format!("config '{source}' is not valid UTF-8"), "convert the file");
+        return None;
+    };
+    context.charge(at, &text)?;
+    Some(text)
+}
+
 /// Reads the content from its single source. `None` is an error. `Some(None)` means that the content is external, not
 /// needed, or reported as unavailable.
 fn content(at: &Cursor<'_>, kind: Kind, external: bool, context: Option<&Context<'_>>) -> Option<Option<Bytes64>> {

@@ -6,6 +6,7 @@ mod balancing;
 mod compression;
 mod computed;
 mod filters;
+mod pages;
 mod protections;
 pub(super) mod traefik;
 
@@ -128,6 +129,7 @@ fn rule(at: &Cursor<'_>, service_name: &Name, spec: &ServiceSpec, context: &Cont
     backends::extend(at, (service_name, spec), &mut rule, context)?;
     rule.conventions.keeps_raw_path = at.read("raw_path", boolean).unwrap_or_default();
     rule.conventions.sets_request_id = at.read("request_id", boolean).unwrap_or_default();
+    pages::extend(at, &mut rule, context);
     rule.is_stream = at.read("passthrough", boolean).unwrap_or_default();
     if at.get("tls").is_some_and(|at| names_default_certificate(&at)) {
         rule.filters.wants_default_certificate = true;

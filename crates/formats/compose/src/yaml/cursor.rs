@@ -41,6 +41,11 @@ impl<'a> Cursor<'a> {
         }
     }
 
+    /// Returns the root of the document.
+    pub fn top(self) -> Self {
+        self.parent.map_or(self, |parent| parent.top())
+    }
+
     /// Returns a cursor that [defers](Sink::defer) the errors of this value and its children, except wrong types and unknown keys.
     pub fn deferring(self) -> Self {
         Self { defers: true, ..self }

@@ -451,6 +451,38 @@ services:
 }
 
 #[test]
+fn error_pages_come_from_a_config_or_a_service() {
+    let load = |keys: &str| {
+        let service = format!("{{image: i, x-gantry: {{ingress: {{host: a.test, port: 80, {keys}}}}}}}");
+        let configs = "{sorry: {content: Sorry}, shared: {external: true}}";
+        load_texts(&[&format!("services: {{a: {service}}}\nconfigs: {configs}\n")])
+    };
+    let loaded = load(
+        "fallback: {service: a, port: 81}, error_pages: [{config: sorry}, {status: [404, 500-501], service: a, port: 82}]",
+    );
+    let services = loaded.application.expect("it is valid").services;
+    let rule = &services.values().next().expect("a service").ingress[0];
+    let pages = &rule.filters.error_pages;
+    assert_eq!(pages[0].html.as_deref(), Some("Sorry"));
+    assert_eq!(pages[0].statuses, [502, 503, 504]);
+    assert_eq!(pages[1].statuses, [404, 500, 501]);
+    assert_eq!(
+        Vec::from_iter(rule.backend_refs().map(|target| target.port)),
+        [80, 81, 82]
+    );
+    for (page, expected) in [
+        ("config: shared", "is external"),
+        ("status: 302", "invalid status"),
+        ("config: sorry, service: a, port: 80", "cannot have both"),
+        ("service: a, port: 80, path: '/{url}{url}'", "at most one {url}"),
+    ] {
+        let loaded = load(&format!("error_pages: {{{page}}}"));
+        let diagnostics: String = loaded.diagnostics.iter().map(line).collect();
+        assert!(diagnostics.contains(expected), "{page}: {diagnostics}");
+    }
+}
+
+#[test]
 fn a_traefik_priority_that_would_expose_a_protected_path_is_an_error() {
     let (rules, diagnostics) = translated(&[
         "http.routers.w.priority=100",

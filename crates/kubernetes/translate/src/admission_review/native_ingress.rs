@@ -24,6 +24,8 @@ pub(super) fn of_route(resource: &Resource) -> Value {
             let RouteSpec {
                 attachments,
                 rules,
+                // It exposes nothing, and an Ingress has no form for it.
+                maintenance: _,
                 // Only the server writes it.
                 certificates: _,
             } = &**route;

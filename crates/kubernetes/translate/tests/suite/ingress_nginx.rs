@@ -208,6 +208,34 @@ fn a_challenge_that_cert_manager_adds_reaches_its_solver() {
 }
 
 #[test]
+fn the_default_backend_has_the_error_pages_and_follows_its_service() {
+    let mut cluster = with(
+        "Prefix /",
+        &[("custom-http-errors", "404,503"), ("default-backend", "echo")],
+    );
+    cluster.apply("Service/echo", "spec: {ports: [{port: 8080}]}");
+    let rule = rules(&cluster).remove(0);
+    assert_eq!(
+        Vec::from_iter(rule.backend_refs().map(ToString::to_string)),
+        ["web:80", "echo:8080", "echo:8080"]
+    );
+    let page = &rule.filters.error_pages[0];
+    assert_eq!(page.statuses, [404, 503]);
+    assert!(page.relays_status);
+    let headers = &page.backend.as_ref().expect("a backend").request_headers.set;
+    assert_eq!(
+        Vec::from_iter(headers.iter().map(|(name, value)| format!("{name}={value}"))),
+        [
+            "x-namespace=default",
+            "x-ingress-name=web",
+            "x-service-name=web",
+            "x-service-port=80"
+        ]
+    );
+    assert!(try_apply(&mut cluster, "web", "Prefix /", &[("custom-http-errors", "200")]).is_err());
+}
+
+#[test]
 fn paths_are_matched_rewritten_and_redirected_as_in_nginx() {
     let captures = "ImplementationSpecific /app(/|$)(.*)";
     for (path, annotation, url, expected) in [

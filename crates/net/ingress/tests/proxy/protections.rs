@@ -14,7 +14,7 @@ use gantry_model::spec::{
 };
 use gantry_model::{Bytes64, DataId, DurationMs, ServiceId, Timestamp};
 
-use super::rig::{RawResponse, Replica, Rig, address, header, only, read_head, replicas, rule, service};
+use super::rig::{AccessLog, RawResponse, Replica, Rig, address, header, only, read_head, replicas, rule, service};
 
 /// The password of both is `secret`.
 const ADA: &str = "ada:$2y$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW";
@@ -25,13 +25,19 @@ struct Fixture {
     rig: Rig,
     port: u16,
     replica: Replica,
+    log: AccessLog,
 }
 
 impl Fixture {
     fn new() -> Self {
         let (port, mut replicas) = replicas(1);
+        let log = AccessLog::new();
         Self {
-            rig: Rig::new(|config| config.trusted = vec!["127.0.0.0/8".parse().expect("a network")]),
+            rig: Rig::new(|config| {
+                config.trusted = vec!["127.0.0.0/8".parse().expect("a network")];
+                config.access_log = Some(log.path());
+            }),
+            log,
             port,
             replica: replicas.remove(0),
         }
@@ -380,8 +386,7 @@ fn a_url_leads_to_a_specific_route_or_where_the_address_policy_allows() {
         [200, 401]
     );
     assert_eq!(check(&external, &[], None), [500, 500]);
-    let refused = fixture.send("GET /private", "").body;
-    assert!(refused.contains("--allow-address"), "{refused}");
+    fixture.log.until_contains("--allow-address");
 }
 
 #[test]

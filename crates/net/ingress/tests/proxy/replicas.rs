@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use gantry_dialer::AddressPolicy;
 
-use super::rig::{Rig, address, only, replicas, rule, service, until};
+use super::rig::{AccessLog, Rig, address, only, replicas, rule, service, until};
 
 #[test]
 fn removed_replica_receives_no_new_requests() {
@@ -51,7 +51,7 @@ fn removed_replica_receives_no_new_requests() {
         .client()
         .request("GET / HTTP/1.1\r\nhost: a\r\n\r\n")
         .expect("a response");
-    assert_eq!((none.status, none.body.as_str()), (503, "no replica is ready\n"));
+    assert_eq!((none.status, none.body.as_str()), (503, "503 Service Unavailable\n"));
 }
 
 #[test]
@@ -128,11 +128,12 @@ fn closed_keep_alive_connection_is_not_an_error() {
 #[test]
 fn an_external_name_leads_only_to_allowed_addresses() {
     let (port, _replicas) = replicas(1);
-    let rig = Rig::new(|_| {});
+    let log = AccessLog::new();
+    let rig = Rig::new(|config| config.access_log = Some(log.path()));
     let mut alias = service(vec![rule("*", "/", port)], &[]);
     alias.external_name = Some(address(1).to_string());
     let loopback = "127.0.0.0/8".parse().expect("a range");
-    for (allowed, status, text) in [(None, 502, "--allow-address"), (Some(loopback), 200, "replica 1")] {
+    for (allowed, status, text) in [(None, 502, "Bad Gateway"), (Some(loopback), 200, "replica 1")] {
         let mut delta = only(std::slice::from_ref(&alias));
         delta.address_policy = Some(AddressPolicy {
             allowed: Vec::from_iter(allowed),
@@ -147,4 +148,5 @@ fn an_external_name_leads_only_to_allowed_addresses() {
             response.body
         );
     }
+    log.until_contains("--allow-address");
 }

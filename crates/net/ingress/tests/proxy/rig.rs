@@ -114,8 +114,13 @@ fn serve(id: u64, stream: TcpStream, seen: &ReplicaLog) -> io::Result<()> {
             _ => {}
         }
         let text = format!("replica {id}");
+        let status = if path == "/not-found" {
+            "404 Not Found"
+        } else {
+            "200 OK"
+        };
         let response = format!(
-            "HTTP/1.1 200 OK\r\ncontent-length: {}\r\nkeep-alive: timeout=5\r\nx-from: {id}\r\n\r\n{text}",
+            "HTTP/1.1 {status}\r\ncontent-length: {}\r\nkeep-alive: timeout=5\r\nx-from: {id}\r\n\r\n{text}",
             text.len()
         );
         let without_body = response.len() - text.len();
@@ -172,6 +177,25 @@ pub fn read_body(reader: &mut impl BufRead, head: &str) -> io::Result<Vec<u8>> {
     body.resize(length, 0);
     reader.read_exact(&mut body)?;
     Ok(body)
+}
+
+/// A temporary access log.
+pub struct AccessLog(tempfile::TempDir);
+
+impl AccessLog {
+    pub fn new() -> Self {
+        Self(tempfile::tempdir().expect("a directory"))
+    }
+
+    pub fn path(&self) -> std::path::PathBuf {
+        self.0.path().join("access.log")
+    }
+
+    pub fn until_contains(&self, text: &str) {
+        until(text, || {
+            std::fs::read_to_string(self.path()).is_ok_and(|log| log.contains(text))
+        });
+    }
 }
 
 /// The ingress under test.

@@ -1,5 +1,7 @@
 //! The matches, backends and filters of stored routes, and changes of them under load.
 
+mod pages;
+
 use std::io::Write as _;
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -89,6 +91,7 @@ fn route(id: u64, rules: Vec<IngressRule>) -> Arc<RouteAssignment> {
         created_at: Timestamp::default(),
         attachments: Vec::new(),
         rules,
+        maintenance: None,
         challenges: Default::default(),
     })
 }

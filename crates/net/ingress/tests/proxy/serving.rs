@@ -18,7 +18,7 @@ fn requests_are_routed_by_host_and_path() {
         ("SHOP.example.com:80", "/api/x", (200, "replica 2")),
         ("shop.example.com", "/apis", (200, "replica 1")),
         ("shop.example.com", "/x/%2e%2e/api", (200, "replica 2")),
-        ("other.org", "/", (404, "no route matches this host and path\n")),
+        ("other.org", "/", (404, "404 Not Found\n")),
     ] {
         let (status, body) = rig.get(host, path);
         assert_eq!((status, body.as_str()), expect, "{host}{path}");

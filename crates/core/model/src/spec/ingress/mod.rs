@@ -37,7 +37,7 @@ pub use conventions::ProxyConventions;
 pub use expression::{Expression, RegexError, RegexScope, compile_regex};
 pub use filter::{Cors, Filters, FixedResponse, PathRewrite, REDIRECT_STATUSES, Redirect, Scheme, UrlRedirect};
 pub use matcher::{Conditions, HttpRequest, Matcher, Mismatch, PlainRequest, Precedence, RuleSource, ValueMatch};
-pub use page::{ErrorPage, PAGE_BYTES_MAX};
+pub use page::{ErrorPage, Maintenance, PAGE_BYTES_MAX};
 pub use pattern::{HOST_LENGTH_MAX, HostPattern, PathPattern, PatternError};
 pub use protection::{BasicAuth, ForwardAuth, Protections, RateLimit};
 pub use tls::{ACME_DIRECTORY, Acme, AcmeDns, IngressTls, SecretRef};
@@ -56,7 +56,7 @@ pub const INGRESS_RETRIES_MAX: u32 = 10;
 /// A rule that routes matching requests, or connections, to backends.
 ///
 /// A request passes these steps, each of which may answer it: the fixed response, the redirect to HTTPS, the address lists, the rate
-/// limits, a CORS preflight, authentication, the other redirects, the body limit, rewrites and header changes, mirrors, a backend.
+/// limits, a CORS preflight, [`Maintenance`], authentication, the other redirects, the body limit, rewrites and header changes, mirrors, a backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct IngressRule {

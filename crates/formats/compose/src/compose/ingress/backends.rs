@@ -74,7 +74,7 @@ pub(super) fn extend(
     Some(())
 }
 
-fn target(at: &Cursor<'_>, context: &Context<'_>) -> Option<BackendRef> {
+pub(super) fn target(at: &Cursor<'_>, context: &Context<'_>) -> Option<BackendRef> {
     let at_service = at.require("service")?;
     let service = name(&at_service)?;
     let known = &context.service_names;

@@ -25,6 +25,8 @@ pub(crate) const INGRESS: &[Key] = &[
     ("backend_tls", Supported),
     ("mirror", Supported),
     ("hsts", Supported),
+    ("fallback", Supported),
+    ("error_pages", Supported),
     ("passthrough", Supported),
     ("rewrite", Supported),
     ("priority", Supported),
@@ -71,6 +73,14 @@ pub(crate) const INGRESS_BACKEND_TLS: &[Key] = &[
     ("certificate", Supported),
 ];
 pub(crate) const INGRESS_MIRROR: &[Key] = &[("service", Supported), ("port", Supported), ("percent", Supported)];
+pub(crate) const INGRESS_FALLBACK: &[Key] = &[("service", Supported), ("port", Supported)];
+pub(crate) const INGRESS_ERROR_PAGE: &[Key] = &[
+    ("status", Supported),
+    ("config", Supported),
+    ("service", Supported),
+    ("port", Supported),
+    ("path", Supported),
+];
 pub(crate) const INGRESS_REWRITE: &[Key] = &[
     ("host", Supported),
     ("path", Supported),

@@ -7,6 +7,7 @@ mod canary;
 mod compression;
 mod https;
 mod overridden;
+mod pages;
 mod protections;
 mod rules;
 mod settings;
@@ -120,7 +121,7 @@ fn route_of(key: &ObjectKey) -> Part<'_> {
 /// Updates the routes that lead to a Service that has just been written.
 pub(super) fn follow_service(write: &mut Write<'_>, service: &ObjectKey) -> Result<(), Status> {
     for ingress in document::read_all(write.state(), KubeKind::Ingress, Some(&service.namespace)) {
-        if backends(&ingress).any(|backend| backend.text("service.name") == service.name) {
+        if service_names(&ingress).any(|name| name == service.name) {
             refresh(write, &ingress)?;
             follow_canary(write, &ingress)?;
         }
@@ -174,6 +175,12 @@ fn depend_on(write: &mut Write<'_>, ingress: &ObjectKey) {
     )));
 }
 
+/// Iterates over the names of the Services that an Ingress uses. Some may be empty.
+fn service_names(ingress: &Value) -> impl Iterator<Item = &str> {
+    let names = backends(ingress).map(|backend| backend.text("service.name"));
+    names.chain([pages::service_name(ingress)])
+}
+
 fn backends(ingress: &Value) -> impl Iterator<Item = &Value> {
     let paths = ingress
         .items("spec.rules")
@@ -204,8 +211,7 @@ fn sync(write: &mut Write<'_>, ingress: &Value) -> Result<Vec<String>, Status> {
     canaries.retain(|other| canary::shares_path(other, ingress) && foreign_class(write.state(), other).is_none());
     for source in canaries.iter().chain([ingress]) {
         depend_on(write, &ObjectKey::of(source));
-        let names = backends(source).map(|backend| backend.text("service.name"));
-        for name in names.filter(|name| !name.is_empty()) {
+        for name in service_names(source).filter(|name| !name.is_empty()) {
             write.depend_on(Key::Resource(ResourceKey::new(Kind::Frontend, &key.namespace, name)));
         }
     }

@@ -54,6 +54,7 @@ pub(super) fn translate(
         warnings,
     };
     translation.run()?;
+    settings.pages.apply(state, ingress, &mut translation.rules);
     let is_issued = |rule: &IngressRule| rule.tls.as_ref().is_some_and(|tls| tls.acme.is_some());
     if acme::is_requested(ingress.at("metadata.annotations")) && !translation.rules.iter().any(is_issued) {
         let warning = "spec.tls: gantry.io/acme has no effect: list a rule's host in an entry without a secretName";

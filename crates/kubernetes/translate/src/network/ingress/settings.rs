@@ -11,6 +11,7 @@ use gantry_model::{ByteSize, DurationMs};
 use serde_json::Value;
 
 use super::annotations::{Annotations, ValueError, canonical, expand};
+use super::pages::Pages;
 use super::protections;
 use super::snippet::Snippets;
 use crate::network::ingress_class::{NGINX, named_class};
@@ -41,6 +42,7 @@ pub(super) struct Settings {
     /// With groups written as `${1}`.
     pub(super) rewrite_target: Option<String>,
     pub(super) app_root: Option<String>,
+    pub(super) pages: Pages,
     pub(super) aliases: Vec<HostPattern>,
     /// Replaces the protocol of the Service's port.
     pub(super) protocol: Option<UpstreamProtocol>,
@@ -97,6 +99,7 @@ impl Settings {
                 true => literal(text),
                 false => Err(ValueError::RelativePath),
             })?,
+            pages: Pages::read(&mut annotations)?,
             aliases: annotations.list("server-alias")?.unwrap_or_default(),
             protocol,
             backend_tls: backend_tls.transpose()?.map(Box::new),

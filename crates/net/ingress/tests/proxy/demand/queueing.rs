@@ -11,17 +11,22 @@ use hyper::Request;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 
 use super::fixture::{Fixture, Received, status};
-use crate::rig::{Client, asleep, header, limited, until};
+use crate::rig::{AccessLog, Client, asleep, header, limited, until};
 
-fn assert_shed(client: &mut Client, reason: &str) {
+fn assert_shed(client: &mut Client, log: &AccessLog, reason: &str) {
     let response = client.response(false).expect("a response");
-    assert_eq!((response.status, response.body.trim()), (503, reason));
+    assert_eq!(response.status, 503);
+    log.until_contains(reason);
     assert_eq!(header(&response.head, "retry-after").as_deref(), Some("1"));
 }
 
 #[test]
 fn the_excess_waits_in_order_across_tables_and_new_replicas_drain_it() {
-    let fixture = Fixture::new(|config| config.workers = 4);
+    let log = AccessLog::new();
+    let fixture = Fixture::new(|config| {
+        config.workers = 4;
+        config.access_log = Some(log.path());
+    });
     let policy = Some(DemandPolicy {
         queue_size: 8,
         ..limited(1)
@@ -30,7 +35,7 @@ fn the_excess_waits_in_order_across_tables_and_new_replicas_drain_it() {
     let mut clients = vec![fixture.get("/0")];
     let mut request = fixture.next();
     clients.extend((1..=8).map(|number| fixture.enqueue(&format!("GET /{number}"), "\r\n")));
-    assert_shed(&mut fixture.get("/9"), "too many requests wait for a replica");
+    assert_shed(&mut fixture.get("/9"), &log, "too many requests wait for a replica");
     for number in 1..=4 {
         fixture.apply(&[], policy);
         fixture.apply(&[1], policy);
@@ -59,7 +64,8 @@ fn the_excess_waits_in_order_across_tables_and_new_replicas_drain_it() {
 
 #[test]
 fn only_the_timeouts_of_the_queue_and_of_the_whole_request_end_a_wait() {
-    let mut fixture = Fixture::new(|_| {});
+    let log = AccessLog::new();
+    let mut fixture = Fixture::new(|config| config.access_log = Some(log.path()));
     let short = DurationMs::secs(2);
     fixture.apply(&[1], Some(limited(1)));
     let _first = fixture.get("/");
@@ -80,7 +86,7 @@ fn only_the_timeouts_of_the_queue_and_of_the_whole_request_end_a_wait() {
     // This takes longer than the timeouts of the first rule.
     let mut other = fixture.rig.client();
     other.send("GET / HTTP/1.1\r\nhost: other\r\n\r\n");
-    assert_shed(&mut other, "timed out waiting for a replica");
+    assert_shed(&mut other, &log, "timed out waiting for a replica");
     first.respond(200);
     fixture.next().respond(200);
     assert_eq!(status(&mut patient), 200);

@@ -102,6 +102,7 @@ impl Fixture {
                 backends,
                 ..IngressRule::new(host.parse().expect("a host"), PathPattern::all(), None)
             }],
+            maintenance: None,
             challenges: Default::default(),
         });
         &mut self.routes.last_mut().expect("a route").rules[0]

@@ -11,6 +11,7 @@ use std::net::IpAddr;
 
 use gantry_model::ReplicaId;
 use gantry_model::spec::{HashSource, HttpRequest, IngressRule, SameSite};
+use hyper::HeaderMap;
 use hyper::header::HeaderValue;
 use siphasher::sip::SipHasher13;
 
@@ -47,6 +48,11 @@ fn value_of<'a>(source: &HashSource, target: &'a Target<'_>, client: IpAddr) -> 
 /// Returns the rank of a replica for the requests with this hash.
 pub(crate) fn score(hash: u64, replica: ReplicaId) -> u64 {
     SipHasher13::new_with_keys(hash, replica.0).finish()
+}
+
+/// Returns the replica that a request's cookie names, if the rule is sticky.
+pub(crate) fn replica_of_cookie(rule: &IngressRule, request: &HeaderMap) -> Option<ReplicaId> {
+    headers::cookie(request, &rule.sticky.as_ref()?.name)?.parse().ok()
 }
 
 /// Returns the `Set-Cookie` header that keeps a client on a replica, if the rule is sticky.

@@ -258,7 +258,7 @@ pub(crate) async fn forward(
         let lease = pending.into_lease().responded(now_us, policy.transport.idle_timeout);
         let has_retries = policy.has_retries(history, now_us);
         match result {
-            Ok(response) if !(has_retries && is_retryable && policy.retries_after(response.status())) => {
+            Ok(response) if !has_retries || !is_retryable || !policy.retries_after(response.status()) => {
                 return Ok(Forwarded {
                     response,
                     lease,

@@ -355,8 +355,7 @@ impl Matched<'_> {
             Ok(rewritten) => rewritten,
             Err(error) => return Some(self.own(bad_request(self.request.parts, error), progress)),
         };
-        let sticky = spec.sticky.as_ref();
-        let sticky = sticky.and_then(|cookie| headers::cookie(&self.request.parts.headers, &cookie.name)?.parse().ok());
+        let sticky = affinity::replica_of_cookie(spec, &self.request.parts.headers);
         let hash = affinity::hash(&spec.hash_by, self.target, self.request.client_info.address);
         let backend = self.or_fallback(self.choose_backend(sticky, hash));
         let with_prefix = filters

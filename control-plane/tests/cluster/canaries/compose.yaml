@@ -63,6 +63,7 @@ x-omitted:
 
 x-gantry:
   traefik_labels: true
+  traefik_file: {http: {middlewares: {zip: {compress: {}}}}}
   traefik_tls: {acme: ops@example.com}
 
 services:

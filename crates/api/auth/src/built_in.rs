@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** in the API groups of Kubernetes, each grants what the role of its name does in Kubernetes 1.34 with metrics-server.
 //! The Gateway API has no such roles: `edit` writes its routes, and only `admin` its Gateways and ReferenceGrants.
+//! `edit` also writes the resources of Traefik that the built-in ingress reads.
 
 use std::sync::LazyLock;
 
@@ -49,6 +50,7 @@ const KUBERNETES_READ: &[(&str, &str)] = &[
         "resource.k8s.io",
         "resourceclaims resourceclaims/status resourceclaimtemplates",
     ),
+    ("traefik.io", "middlewares serverstransports"),
 ];
 
 /// What `edit` also reads.
@@ -87,6 +89,7 @@ const KUBERNETES_WRITE: &[(&str, &str)] = &[
     ("networking.k8s.io", "ingresses networkpolicies"),
     ("policy", "poddisruptionbudgets"),
     ("resource.k8s.io", "resourceclaims resourceclaimtemplates"),
+    ("traefik.io", "middlewares serverstransports"),
 ];
 
 static VIEW: LazyLock<RoleSpec> = LazyLock::new(|| {

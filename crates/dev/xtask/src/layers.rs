@@ -55,6 +55,7 @@ const PURE: &[&str] = &[
     "gantry-model",
     "gantry-diagnostics",
     "gantry-image-spec",
+    "gantry-traefik",
     "gantry-compose",
     "gantry-dockerfile",
     "gantry-state",

@@ -28,6 +28,7 @@ const DIRECTORIES: &[(&str, &str)] = &[
     ("crates/kubernetes/translate/src/gateway/", INGRESS),
     ("crates/kubernetes/translate/tests/suite/gateways/", INGRESS),
     ("crates/kubernetes/", KUBERNETES),
+    ("crates/core/traefik/", INGRESS),
     ("crates/net/ingress/", INGRESS),
     ("crates/net/", NETWORK),
     ("crates/images/build/", BUILDER),

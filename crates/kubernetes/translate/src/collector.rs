@@ -338,7 +338,11 @@ fn delete(write: &mut Write<'_>, key: &Key) -> Option<()> {
 
 fn delete_resource(write: &mut Write<'_>, stored: &Resource) -> Option<()> {
     let key = stored.key();
-    if let Some(resource) = key.generic_type.as_ref().and_then(document::built_in_type)
+    let with_settings = garbage::has_settings(&key)
+        .then(|| document::type_of(write.state(), &key))
+        .flatten();
+    let built_in = key.generic_type.as_ref().and_then(document::built_in_type);
+    if let Some(resource) = built_in.or(with_settings.as_ref())
         && let Some(old) = verbs::get(
             write.state(),
             resource,

@@ -63,6 +63,7 @@ pub fn handler_of(resource: &ResourceType) -> &'static dyn Handler {
         KubeKind::RoleBinding | KubeKind::ClusterRoleBinding => &crate::rbac::Bindings,
 
         _ if crate::gateway::needs_approval(resource) => &crate::gateway::WithApproval,
+        _ if crate::network::is_traefik_type(resource) => &crate::network::TraefikObjects,
         _ => &crate::handler::Stored,
     }
 }

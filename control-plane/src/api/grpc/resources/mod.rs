@@ -19,7 +19,7 @@ use gantry_kube_translate::{ObjectKey, Write, document, native_quota};
 use gantry_leader::admission::resources::{self, Admitted};
 use gantry_leader::admission::{Decision, frontends};
 use gantry_model::ApiError;
-use gantry_model::resource::{Kind, Quota, Resource, ResourceKey};
+use gantry_model::resource::{Kind, Quota, Resource, ResourceKey, TRAEFIK_GROUP};
 use gantry_proto::api;
 use gantry_proto::api::resources_server::Resources;
 use gantry_state::{Key, State};
@@ -202,7 +202,7 @@ fn reject_document(state: &State, key: &ResourceKey) -> Result<(), ApiError> {
     let is_document = match document::built_in_type(generic) {
         Some(built_in) => built_in.built_in_kind() != KubeKind::Lease,
         // Their definitions may be installed later, and Gantry then trusts what the server has recorded in their objects.
-        None if is_group_of_kubernetes(generic.group.as_str()) => true,
+        None if is_group_of_kubernetes(generic.group.as_str()) || generic.group.as_str() == TRAEFIK_GROUP => true,
         None => {
             let definitions = ResourceType::named(KubeKind::CustomResourceDefinition);
             let name = ObjectKey::new("", format!("{}.{}", generic.kind, generic.group));

@@ -23,11 +23,13 @@ const BATCH_BYTES_MAX: usize = 1024 * 1024;
 const EXAMINED_MAX: usize = 256;
 
 /// The groups and plurals of the Kubernetes objects that are carried out as settings of a service or a frontend.
-const SETTINGS_TYPES: [(&str, &str); 4] = [
+const SETTINGS_TYPES: [(&str, &str); 6] = [
     ("", "endpoints"),
     ("discovery.k8s.io", "endpointslices"),
     ("autoscaling", "horizontalpodautoscalers"),
     ("policy", "poddisruptionbudgets"),
+    ("traefik.io", "middlewares"),
+    ("traefik.io", "serverstransports"),
 ];
 
 /// Where a pass of the collector starts. The default is the beginning.

@@ -55,6 +55,8 @@ use crate::{Name, ObjectRef, Text};
 
 /// The API group of the Gateway API.
 pub const GATEWAY_API_GROUP: &str = "gateway.networking.k8s.io";
+/// The API group of Traefik's custom resources, some of which the routes of Ingresses are translated from.
+pub const TRAEFIK_GROUP: &str = "traefik.io";
 
 /// An object with common metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

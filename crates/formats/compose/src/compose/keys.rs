@@ -623,6 +623,7 @@ pub(crate) const X_GANTRY_TOP: &[Key] = &[
     ("placement", Supported),
     ("traefik_labels", Supported),
     ("traefik_tls", Supported),
+    ("traefik_file", Supported),
     ("project_paths", Supported),
 ];
 pub(crate) const X_GANTRY_TOP_PLACEMENT: &[Key] = &[("strategy", Supported)];

@@ -93,7 +93,7 @@ fn unknown_keys_are_rejected() {
     check(
         "x-gantry: {autoscale: 1}\nservices: {a: {image: x, x-gantry: {y: 1}}}\n",
         &[
-            "error 1:12 x-gantry.autoscale: unknown key 'autoscale' (valid keys: placement, traefik_labels, traefik_tls, project_paths)",
+            "error 1:12 x-gantry.autoscale: unknown key 'autoscale' (valid keys: placement, traefik_labels, traefik_tls, traefik_file, project_paths)",
             "error 2:37 services.a.x-gantry.y: unknown key 'y' (valid keys: init, sidecars, probes, shared_volumes, shared_mounts, placement, reserve, \
              disruption, rollout, job, cron, stateful, policy, autoscale, sleep_after, max_concurrency, queue, ingress, \
              traefik_labels, balance, drain_timeout)",

@@ -1,9 +1,10 @@
 //! Ingress rules from `x-gantry: {ingress: …}` and from Traefik labels.
 
+use gantry_compose::{MemoryFiles, Source, load};
 use gantry_model::DurationMs;
 use gantry_model::spec::{HashSource, IngressRule, SameSite, Scheme, StepBudget, UpstreamProtocol};
 
-use super::common::{line, load_texts};
+use super::common::{line, load_texts, options};
 
 /// Returns the rules of a single-service manifest, and its diagnostics.
 fn rules(fields: &str) -> (Vec<IngressRule>, Vec<String>) {
@@ -312,10 +313,9 @@ fn each_traefik_router_gets_the_port_of_its_own_service() {
 fn a_traefik_label_that_cannot_be_honoured_is_a_located_error() {
     for label in [
         "http.routers.w.middlewares=login@file",
-        "http.routers.w.tls=true",
+        "http.routers.w.tls.unknown=true",
         "http.routers.w.TLS.certResolver=acme",
-        "http.routers.w.tls.domains[0].main=a",
-        "http.routers.w.entrypoints=websecure",
+        "http.services.w.loadbalancer.sticky.cookie.unknown=a",
         "http.routers.w.entrypoints=web,internal",
         "http.routers.w.tls.options=mutual@file",
         "http.routers.w.service=api@internal",
@@ -407,6 +407,7 @@ fn a_traefik_middleware_without_an_equivalent_is_an_error_if_it_may_protect() {
         &["m.plugin.bouncer.enabled=true"],
         &["m.inFlightReq.amount=1"],
         &["m.headers.allowedHosts=a"],
+        &["m.headers.unknown=a"],
         &[
             "m.ipAllowList.sourceRange=10.0.0.0/8",
             "m.ipAllowList.ipStrategy.depth=2",
@@ -419,7 +420,7 @@ fn a_traefik_middleware_without_an_equivalent_is_an_error_if_it_may_protect() {
             "{labels:?}: {diagnostics:?}"
         );
     }
-    let (rule, diagnostics) = with_middlewares("m", &["m.compress=true"]);
+    let (rule, diagnostics) = with_middlewares("m", &["m.contentType=true"]);
     assert!(
         rule.is_some() && diagnostics[0].contains("has no effect"),
         "{diagnostics:?}"
@@ -506,4 +507,72 @@ fn traefik_labels_are_read_if_the_name_of_a_service_is_not_its_key() {
         .values()
         .flat_map(|service| shown(&service.ingress));
     assert_eq!(Vec::from_iter(rules), ["a.test/"]);
+}
+
+#[test]
+fn a_traefik_router_without_a_resolver_gets_the_default_certificate() {
+    let (rules, _) = translated(&["http.routers.w.entrypoints=websecure"]);
+    assert!(rules[0].filters.wants_default_certificate && rules[0].filters.requires_https);
+    let (rules, _) = translated(&["http.routers.w.tls=true", "http.routers.plain.rule=Host(`a`)"]);
+    assert!(rules[0].filters.wants_default_certificate && !rules[0].filters.requires_https);
+}
+
+#[test]
+fn traefik_labels_set_compression_error_pages_buffering_and_cookies() {
+    let (rules, diagnostics) = translated(&[
+        "http.routers.w.middlewares=zip,pages,whole",
+        "http.middlewares.zip.compress=true",
+        "http.middlewares.pages.errors.status=404,502-503",
+        "http.middlewares.pages.errors.statusRewrites.502=500",
+        "http.middlewares.pages.errors.service=site",
+        "http.middlewares.whole.buffering.memRequestBodyBytes=2000000",
+        "http.services.site.loadbalancer.server.port=80",
+        "http.services.site.loadbalancer.sticky.cookie.secure=true",
+    ]);
+    assert_eq!(diagnostics, Vec::<String>::new());
+    let rule = &rules[0];
+    assert!(rule.filters.compression.is_some() && rule.body_buffer.is_some());
+    let pages = rule
+        .filters
+        .error_pages
+        .iter()
+        .map(|page| (page.statuses.clone(), page.status));
+    assert_eq!(Vec::from_iter(pages), [(vec![404, 503], None), (vec![502], Some(500))]);
+    let cookie = &rule.sticky.as_ref().unwrap().attributes;
+    assert_eq!((cookie.is_secure, cookie.allows_scripts), (Some(true), true));
+}
+
+#[test]
+fn traefik_middlewares_come_from_a_file_that_is_not_interpolated() {
+    let manifest = "x-gantry: {traefik_labels: true, traefik_file: dynamic.yml}
+services:
+  a:
+    image: i
+    expose: ['80']
+    labels: {traefik.http.routers.a.rule: 'Host(`a`)', traefik.http.routers.a.middlewares: all@file}
+";
+    let dynamic = "http:
+  middlewares:
+    all: {chain: {middlewares: [redirect-to-https, login, zip]}}
+    redirect-to-https: {redirectScheme: {scheme: https}}
+    login: {basicAuth: {users: ['ann:$apr1$salt$hash']}}
+    zip: {compress: {}}
+";
+    let sources = [Source {
+        name: "compose.yaml".to_string(),
+        text: manifest.to_string(),
+    }];
+    let load_with = |text: &str| {
+        load(
+            &sources,
+            &options(),
+            &MemoryFiles([("/srv/shop/dynamic.yml".into(), text.as_bytes().to_vec())].into()),
+        )
+    };
+    let application = load_with(dynamic).application.expect("valid");
+    let rule = &application.services["a"].ingress[0];
+    assert!(rule.filters.requires_https && rule.filters.compression.is_some());
+    assert_eq!(rule.protections.basic.as_ref().unwrap().users, ["ann:$apr1$salt$hash"]);
+    let refused = load_with(&[dynamic, "tls: {options: {default: {}}}"].concat());
+    assert!(line(&refused.diagnostics[0]).contains("unsupported section 'tls.options'"));
 }

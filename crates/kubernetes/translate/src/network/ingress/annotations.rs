@@ -14,6 +14,8 @@ use serde_json::Value;
 use super::unread;
 
 pub(super) const PREFIX: &str = "nginx.ingress.kubernetes.io/";
+/// The module `traefik` reads or refuses all annotations with this prefix.
+pub(super) const TRAEFIK_PREFIX: &str = "traefik.ingress.kubernetes.io/";
 
 /// The annotations of an Ingress that have not been read yet.
 pub(super) struct Annotations<'a> {
@@ -119,7 +121,7 @@ impl<'a> Annotations<'a> {
             // Charts repeat an annotation under the former prefix of ingress-nginx.
             let current = format!("nginx.{key}");
             let is_repeated = current.starts_with(PREFIX) && self.ingress["metadata"]["annotations"][&current] == value;
-            if !is_repeated {
+            if !is_repeated && !key.starts_with(TRAEFIK_PREFIX) {
                 self.warnings.extend(unread::check(key, value)?);
             }
         }

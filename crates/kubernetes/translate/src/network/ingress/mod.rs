@@ -27,6 +27,7 @@ use super::{changes_addresses, entry, has_written_addresses, keep_written_addres
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document};
 
 pub(crate) use protections::secrets;
+pub(crate) use traefik::{TraefikObjects, is_traefik_type};
 
 pub(crate) struct Ingresses;
 
@@ -93,6 +94,7 @@ impl Handler for Ingresses {
             for version in old.into_iter().chain([&ingress]) {
                 follow_canary(write, version)?;
             }
+            traefik::check_priorities(write, ingress.text("metadata.namespace"))?;
         }
         Ok(())
     }
@@ -216,7 +218,9 @@ fn sync(write: &mut Write<'_>, ingress: &Value) -> Result<Vec<String>, Status> {
         }
     }
     let canaries: Vec<Canary<'_>> = canaries.iter().filter_map(|other| Canary::read(other).ok()).collect();
-    let (rules, mut warnings) = rules::translate(write.state(), ingress, &canaries).map_err(invalid)?;
+    let resources = traefik::Resources::new(write.state(), &key.namespace);
+    let (rules, mut warnings) = rules::translate(write.state(), ingress, &canaries, &resources).map_err(invalid)?;
+    resources.add_dependencies(write);
     let spec = RouteSpec {
         rules,
         ..RouteSpec::default()

@@ -18,6 +18,7 @@ use super::canary::Canary;
 use super::https;
 use super::settings::{Settings, URL_PARTS};
 use super::snippet::PRIORITY_REGEX;
+use super::traefik::{Resources, Router};
 use crate::network::service_view;
 use crate::pod::network::number;
 use crate::{ObjectKey, acme, document};
@@ -40,12 +41,15 @@ pub(super) fn translate(
     state: &State,
     ingress: &Value,
     canaries: &[Canary<'_>],
+    resources: &Resources<'_>,
 ) -> Result<(Vec<IngressRule>, Vec<String>), FieldError> {
-    let (settings, warnings) = Settings::read(ingress)?;
+    let (mut settings, warnings) = Settings::read(ingress)?;
+    let router = Router::read(resources, ingress, &mut settings.template)?;
     let mut translation = Translation {
         state,
         ingress,
         settings: &settings,
+        router,
         canaries,
         listed_hosts: listed_hosts(ingress),
         h2c_ports: BTreeMap::new(),
@@ -55,6 +59,12 @@ pub(super) fn translate(
     };
     translation.run()?;
     settings.pages.apply(state, ingress, &mut translation.rules);
+    if !settings.is_for_nginx {
+        translation.router.apply_services(resources, &mut translation.rules)?;
+    }
+    translation
+        .warnings
+        .extend(translation.router.finish(&mut translation.rules));
     let is_issued = |rule: &IngressRule| rule.tls.as_ref().is_some_and(|tls| tls.acme.is_some());
     if acme::is_requested(ingress.at("metadata.annotations")) && !translation.rules.iter().any(is_issued) {
         let warning = "spec.tls: gantry.io/acme has no effect: list a rule's host in an entry without a secretName";
@@ -103,6 +113,7 @@ struct Translation<'a> {
     state: &'a State,
     ingress: &'a Value,
     settings: &'a Settings,
+    router: Router,
     canaries: &'a [Canary<'a>],
     listed_hosts: Vec<(usize, HostPattern)>,
     /// By Service, so that each is read once.
@@ -263,6 +274,9 @@ impl Translation<'_> {
             Ok(_) => Ok(PathPattern::Regex(text.to_string(), scope)),
             Err(error) => Err(PathError::Regex(error)),
         };
+        if !is_regex && let Some(pattern) = self.router.pattern(path) {
+            return Ok(pattern);
+        }
         let literal = match (path.text("pathType"), directory) {
             ("Exact", _) if !(is_regex && has_operator) => format!("={text}"),
             _ if matches!(text, "" | "/") => return Ok(PathPattern::all()),

@@ -1,11 +1,12 @@
-//! The Gateway API, with definitions that have no schema. An object is addressed as `Kind/name` or `Kind/namespace/name`.
+//! The Gateway API and Traefik's resources, with definitions that have no schema.
+//! An object is addressed as `Kind/name` or `Kind/namespace/name`.
 
 use std::sync::Arc;
 
-use gantry_kube_objects::{Json, ResourceType, custom, decode, strategy};
+use gantry_kube_objects::{Json, ResourceType, Status, custom, decode, strategy};
 use gantry_kube_translate::gateway::Controller;
 use gantry_kube_translate::{DeleteOptions, ObjectKey, uid, verbs};
-use gantry_model::resource::GATEWAY_API_GROUP;
+use gantry_model::resource::{GATEWAY_API_GROUP, TRAEFIK_GROUP};
 use gantry_pki::CertificateAuthority;
 use gantry_state::{Object, Outcome};
 use serde_json::{Value, json};
@@ -14,6 +15,8 @@ use super::{Cluster, TERM};
 
 const KINDS: &str =
     "BackendTLSPolicy GRPCRoute Gateway GatewayClass HTTPRoute ListenerSet ReferenceGrant TCPRoute TLSRoute UDPRoute";
+
+const TRAEFIK_KINDS: [&str; 3] = ["IngressRoute", "Middleware", "ServersTransport"];
 
 /// The port of the servers.
 const SERVER_PORTS: [u16; 1] = [7420];
@@ -30,6 +33,16 @@ impl Cluster {
             cluster.create(&name, definition);
         }
         cluster.restart_gateway_controller();
+        cluster
+    }
+
+    /// Starts a cluster with Traefik's definitions.
+    pub fn with_traefik_resources() -> Self {
+        let mut cluster = Self::new();
+        for definition in TRAEFIK_KINDS.map(definition) {
+            let name = format!("CustomResourceDefinition/{}", definition.text("metadata.name"));
+            cluster.create(&name, definition);
+        }
         cluster
     }
 
@@ -52,6 +65,10 @@ impl Cluster {
     /// Replaces a field of an object, such as `spec` or `status`.
     #[track_caller]
     pub fn set_custom(&mut self, object: &str, field: &str, yaml: &str) {
+        assert_eq!(self.try_set_custom(object, field, yaml), Ok(()), "{object}");
+    }
+
+    pub fn try_set_custom(&mut self, object: &str, field: &str, yaml: &str) -> Result<(), Status> {
         let (resource, key) = locate(object);
         let old = verbs::get(&self.state, &resource, &key).map(|found| found.value);
         let mut new = old.clone().unwrap_or_else(|| {
@@ -62,10 +79,9 @@ impl Cluster {
         new.set(field, decode::yaml(yaml.as_bytes()).expect("valid YAML").value);
         let subresource = if field == "status" { field } else { "" };
         strategy::prepare(&resource, subresource, old.as_ref(), &mut new);
-        let result = self.write("ConfigMap/custom", |write| {
+        self.write("ConfigMap/custom", |write| {
             verbs::put(write, &resource, subresource, old.as_ref(), &new).map(drop)
-        });
-        assert_eq!(result, Ok(()), "{object}");
+        })
     }
 
     /// Like [`Self::set_spec`] twice, with the second write between the controller's decision on the first and its commit.
@@ -126,10 +142,15 @@ fn definition(kind: &str) -> Value {
         "GatewayClass" => "gatewayclasses".to_string(),
         _ => format!("{}s", kind.to_lowercase()),
     };
+    let group = if TRAEFIK_KINDS.contains(&kind) {
+        TRAEFIK_GROUP
+    } else {
+        GATEWAY_API_GROUP
+    };
     json!({
-        "metadata": {"name": format!("{plural}.{GATEWAY_API_GROUP}")},
+        "metadata": {"name": format!("{plural}.{group}")},
         "spec": {
-            "group": GATEWAY_API_GROUP,
+            "group": group,
             "scope": if kind == "GatewayClass" { "Cluster" } else { "Namespaced" },
             "names": {"kind": kind, "plural": plural},
             "versions": [{"name": "v1", "served": true, "storage": true, "subresources": {"status": {}}}],

@@ -5,32 +5,26 @@
 //! **Invariant:** a label that could restrict or protect a route is carried out or is an error, so a route is never served with less
 //! protection than its labels specify.
 
+mod definitions;
 mod label;
-mod middleware;
-mod priority;
 mod rule;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use gantry_model::Name;
 use gantry_model::spec::{
-    BackendRef, BackendTls, BackendTrust, HostPattern, IngressRule, PathPattern, ServiceSpec, StickyCookie,
-    UpstreamProtocol, WeightedBackend,
+    BackendRef, BackendTls, BackendTrust, HostPattern, IngressRule, PathPattern, ProxyConventions, ServiceSpec,
+    StickyCookie, UpstreamProtocol, WeightedBackend,
 };
-use gantry_model::{DurationMs, Name};
+use gantry_traefik::{EntryPoints, Routed, apply_middlewares, apply_transport, inversion, set_sticky};
 
+use self::definitions::{Definitions, local_name};
 use self::label::{Label, with_labels};
-use self::middleware::{Middlewares, local_name};
-use self::priority::Routed;
-use super::{default_cookie, only_port, tls};
+use super::{default_cookie, names_default_certificate, only_port, tls};
 use crate::compose::scalar::{boolean, to_name};
 use crate::compose::{Context, ParsedService};
 use crate::yaml::cursor::Cursor;
-
-/// The conventional names of the entry points for HTTP and HTTPS. They are defined outside the labels, so any other name may stand for
-/// a private address.
-const PLAIN_ENTRY_POINTS: [&str; 2] = ["web", "http"];
-const TLS_ENTRY_POINTS: [&str; 3] = ["websecure", "web-secure", "https"];
 
 /// Maximum number of rules from the labels of a project, whose priorities are compared in pairs.
 const RULES_MAX: usize = 4096;
@@ -39,7 +33,7 @@ const RULES_MAX: usize = 4096;
 struct Project<'a, 'c> {
     root: &'a Cursor<'a>,
     context: &'a Context<'c>,
-    middlewares: Middlewares,
+    definitions: Definitions<'a, 'c>,
 }
 
 /// The labels below `traefik.http.routers.NAME`.
@@ -49,17 +43,21 @@ struct Router<'l, 'a> {
     service: Option<&'l Label<'a>>,
     middlewares: Option<&'l Label<'a>>,
     priority: Option<i64>,
-    /// A label that asks for TLS.
-    tls: Option<&'l Label<'a>>,
+    resolver: Option<&'l Label<'a>>,
+    has_tls: bool,
     is_tls_only: bool,
 }
 
 /// The labels below `traefik.http.services.NAME`.
 #[derive(Clone, Default)]
-struct Backend {
+struct Backend<'l, 'a> {
     port: Option<u16>,
     protocol: UpstreamProtocol,
-    has_tls: bool,
+    /// The label with the scheme `https`.
+    tls: Option<&'l Label<'a>>,
+    transport: Option<&'l Label<'a>>,
+    /// Replaces the client's `Host`.
+    host: Option<String>,
     sticky: Option<StickyCookie>,
 }
 
@@ -84,16 +82,21 @@ pub(crate) fn translate(root: &Cursor<'_>, parsed: &mut [ParsedService], context
     if selected.is_empty() {
         return;
     }
-    let mut middlewares = Middlewares::default();
+    let mut definitions = Definitions::new(context);
+    root.read_or_default("x-gantry", |extension| {
+        extension.read_or_default("traefik_file", |at| definitions.add_files(at));
+    });
     for at in &entries {
         let active = parsed.iter().find(|service| is_entry(at, service));
         let loaded = active.map(|service| loaded_labels(&service.spec)).unwrap_or_default();
-        with_labels(at, &loaded, |labels| middlewares.define(labels));
+        with_labels(at, &loaded, |labels| {
+            definitions.add_labels(active.map(|service| &service.name), labels)
+        });
     }
     let project = Project {
         root,
         context,
-        middlewares,
+        definitions,
     };
     let mut all = Vec::new();
     for service in selected {
@@ -126,10 +129,7 @@ fn loaded_labels(spec: &ServiceSpec) -> Vec<(&str, &str)> {
 
 fn check_priorities(services: &Cursor<'_>, all: &[Routed]) {
     for preferred in all {
-        let (Some(other), Some(at)) = (
-            priority::inversion(preferred, all),
-            services.get(preferred.service.as_str()),
-        ) else {
+        let (Some(other), Some(at)) = (inversion(preferred, all), services.get(preferred.service.as_str())) else {
             continue;
         };
         let message = format!(
@@ -158,7 +158,7 @@ impl Project<'_, '_> {
             return Vec::new();
         }
         let mut routers = BTreeMap::new();
-        let mut backends = BTreeMap::<&str, Backend>::new();
+        let mut backends = BTreeMap::<&str, Backend<'_, '_>>::new();
         for label in labels {
             match label.key.splitn(5, '.').collect::<Vec<_>>()[..] {
                 ["traefik", "http", "routers", name, option] => {
@@ -169,13 +169,13 @@ impl Project<'_, '_> {
                 }
                 // A middleware has no effect until a router refers to it.
                 ["traefik", "enable"]
-                | ["traefik", "docker" | "swarm", ..]
+                | ["traefik", "docker" | "swarm", "network" | "lbswarm" | "allownonrunning"]
                 | ["traefik", "http", "middlewares", ..] => {}
                 ["traefik", _, ..] => label.reject("only HTTP routers and services are translated", "remove it"),
                 _ => {}
             }
         }
-        let has_tls = routers.values().any(|router| router.tls.is_some());
+        let has_tls = routers.values().any(|router| router.has_tls);
         let mut all: Vec<Routed> = Vec::new();
         let mut redirecting = Vec::new();
         for (name, router) in &routers {
@@ -184,7 +184,7 @@ impl Project<'_, '_> {
             };
             for rule in rules {
                 // Over HTTPS, such a rule would lack the middlewares of the router with TLS, which redirects by itself.
-                let only_redirects = router.tls.is_none() && rule.filters.requires_https;
+                let only_redirects = !router.has_tls && rule.filters.requires_https;
                 if only_redirects && (has_tls || rule.backends.is_empty()) {
                     redirecting.push(rule);
                     continue;
@@ -218,7 +218,7 @@ impl Project<'_, '_> {
     fn router_rules(
         &self,
         router: &Router<'_, '_>,
-        backends: &BTreeMap<&str, Backend>,
+        backends: &BTreeMap<&str, Backend<'_, '_>>,
         spec: &ServiceSpec,
     ) -> Option<(i64, Vec<IngressRule>)> {
         let Some(label) = router.rule else {
@@ -227,19 +227,22 @@ impl Project<'_, '_> {
         };
         let matches = rule::parse(label.value).inspect_err(|error| label.reject(&error.to_string(), "change the rule"));
         let mut template = IngressRule::new(HostPattern::Any, PathPattern::all(), None);
+        template.conventions = ProxyConventions::TRAEFIK;
         if router.service.is_none_or(|service| service.value != "noop@internal") {
             let backend = router.backend(label, backends)?;
             let port = backend.port.or_else(|| only_port(&label.at, spec))?;
-            let tls = BackendTls {
-                trust: BackendTrust::Unverified,
-                ..BackendTls::default()
-            };
-            template.backends.push(WeightedBackend {
-                protocol: backend.protocol,
-                tls: backend.has_tls.then(|| Box::new(tls)),
-                ..BackendRef::own(port).into()
-            });
-            template.sticky = backend.sticky;
+            backend.apply(port, &mut template, &self.definitions);
+        }
+        if let Some(middlewares) = router.middlewares {
+            match apply_middlewares(&self.definitions, middlewares.value, &mut template) {
+                Ok(warnings) => warnings
+                    .into_iter()
+                    .for_each(|warning| middlewares.at.warn_with(warning, "the ingress has no equivalent")),
+                Err(error) => middlewares.reject(
+                    &format!("the route would be served without its {error}"),
+                    "correct or remove it",
+                ),
+            }
         }
         let mut rules = Vec::new();
         for found in matches.ok()? {
@@ -249,22 +252,8 @@ impl Project<'_, '_> {
                 conditions: found.conditions.into(),
                 ..template.clone()
             };
-            if let Some(middlewares) = router.middlewares {
-                self.middlewares.apply(middlewares, &mut rule, self.context);
-            }
-            if let Some(requested) = router.tls {
-                let read = |at: &Cursor<'_>| Some(tls(at, &rule.host, self.context));
-                let Some(certificate) = self
-                    .root
-                    .read("x-gantry", |extension| extension.read("traefik_tls", read))
-                else {
-                    requested.reject(
-                        "its certificate comes from Traefik's static configuration",
-                        "add `traefik_tls: {acme: EMAIL}` or `traefik_tls: {secret: NAME}` to the top-level `x-gantry`",
-                    );
-                    return None;
-                };
-                rule.tls = certificate;
+            if router.has_tls {
+                self.set_certificate(router, &mut rule)?;
             }
             if router.is_tls_only {
                 rule.filters.requires_https = true;
@@ -274,14 +263,36 @@ impl Project<'_, '_> {
         let length = i64::try_from(label.value.len()).unwrap_or(i64::MAX);
         Some((router.priority.unwrap_or(length), rules))
     }
+
+    /// Gives a rule the certificate of `traefik_tls`, or else the cluster's default certificate, which cannot replace a resolver.
+    fn set_certificate(&self, router: &Router<'_, '_>, rule: &mut IngressRule) -> Option<()> {
+        let read = |at: &Cursor<'_>| Some((!names_default_certificate(at)).then(|| tls(at, &rule.host, self.context)));
+        let configured = self
+            .root
+            .read("x-gantry", |extension| extension.read("traefik_tls", read));
+        match (configured, router.resolver) {
+            (Some(Some(certificate)), _) => rule.tls = certificate,
+            (Some(None), _) | (None, None) => rule.filters.wants_default_certificate = true,
+            (None, Some(resolver)) => {
+                resolver.reject(
+                    "its certificate comes from Traefik's static configuration",
+                    "add `traefik_tls: {acme: EMAIL}` or `traefik_tls: {secret: NAME}` to the top-level `x-gantry`",
+                );
+                return None;
+            }
+        }
+        Some(())
+    }
 }
 
 /// Joins the rules of two routers that have the same match, and differ at most in that one is for HTTP and one for HTTPS.
 fn merge(first: &mut IngressRule, mut second: IngressRule, label: &Label<'_>) {
-    if first.tls.is_some() != second.tls.is_some() {
+    let has_tls = |rule: &IngressRule| rule.tls.is_some() || rule.filters.wants_default_certificate;
+    if has_tls(first) != has_tls(&second) {
         let tls = first.tls.take().or(second.tls.take());
         for rule in [&mut *first, &mut second] {
             rule.tls.clone_from(&tls);
+            rule.filters.wants_default_certificate = tls.is_none();
             rule.filters.requires_https = false;
             rule.filters.https_status = None;
             rule.filters.has_legacy_get_statuses = !rule.filters.url_redirects.is_empty();
@@ -301,7 +312,8 @@ impl<'l, 'a> Router<'l, 'a> {
             service: None,
             middlewares: None,
             priority: None,
-            tls: None,
+            resolver: None,
+            has_tls: false,
             is_tls_only: false,
         }
     }
@@ -320,11 +332,14 @@ impl<'l, 'a> Router<'l, 'a> {
             "tls.options" if label.value != "default" => {
                 label.reject("TLS options may require client certificates", "remove it");
             }
-            _ if option == "tls" || option.starts_with("tls.") => {
+            _ if matches!(option, "tls" | "tls.options" | "tls.certresolver") || option.starts_with("tls.domains") => {
                 if option.starts_with("tls.domains") {
-                    label.ignore("each host gets the certificate of `x-gantry.traefik_tls`");
+                    label.ignore("each host gets the certificate of `x-gantry.traefik_tls`, or the default one");
                 }
-                self.tls = Some(label);
+                if option == "tls.certresolver" && !label.value.is_empty() {
+                    self.resolver = Some(label);
+                }
+                self.has_tls = true;
                 self.is_tls_only = true;
             }
             "rulesyntax" => {}
@@ -334,20 +349,20 @@ impl<'l, 'a> Router<'l, 'a> {
     }
 
     fn set_entry_points(&mut self, label: &'l Label<'a>) {
-        let names = label.value.split(',').map(str::trim);
-        let (plain, others): (Vec<&str>, Vec<&str>) = names.partition(|name| PLAIN_ENTRY_POINTS.contains(name));
-        if !others.iter().all(|name| TLS_ENTRY_POINTS.contains(name)) {
-            label.reject(
+        match EntryPoints::parse(label.value) {
+            None => label.reject(
                 "the route would be served on the public ports",
                 "use the entry points 'web' and 'websecure'",
-            );
-        } else if !others.is_empty() {
-            self.tls = Some(label);
-            self.is_tls_only |= plain.is_empty();
+            ),
+            Some(EntryPoints::Plain) => {}
+            Some(entry_points) => {
+                self.has_tls = true;
+                self.is_tls_only |= entry_points == EntryPoints::Tls;
+            }
         }
     }
 
-    fn backend(&self, rule: &Label<'_>, backends: &BTreeMap<&str, Backend>) -> Option<Backend> {
+    fn backend<'b, 'c>(&self, rule: &Label<'_>, backends: &BTreeMap<&str, Backend<'b, 'c>>) -> Option<Backend<'b, 'c>> {
         let Some(service) = self.service else {
             if backends.len() > 1 {
                 rule.reject("the labels define several services", "set the router's 'service'");
@@ -364,8 +379,35 @@ impl<'l, 'a> Router<'l, 'a> {
     }
 }
 
-impl Backend {
-    fn set(&mut self, option: &str, label: &Label<'_>, service_name: &Name) {
+impl<'l, 'a> Backend<'l, 'a> {
+    /// Makes this the backend of a rule.
+    fn apply(self, port: u16, rule: &mut IngressRule, definitions: &Definitions<'_, '_>) {
+        let tls = BackendTls {
+            trust: BackendTrust::Unverified,
+            ..BackendTls::default()
+        };
+        rule.backends.push(WeightedBackend {
+            protocol: self.protocol,
+            tls: self.tls.map(|_| Box::new(tls)),
+            ..BackendRef::own(port).into()
+        });
+        rule.sticky = self.sticky;
+        if self.host.is_some() {
+            rule.filters.rewrite_host = self.host;
+        }
+        if let Some(label) = self.transport {
+            if let Err(error) = apply_transport(definitions, label.value, rule) {
+                label.reject(&error.to_string(), "correct or remove it");
+            }
+        } else if let Some(label) = self.tls {
+            label.at.warn_with(
+                "the certificate of the service is not verified",
+                "to verify it, define the route in `x-gantry.ingress`",
+            );
+        }
+    }
+
+    fn set(&mut self, option: &str, label: &'l Label<'a>, service_name: &Name) {
         match option.strip_prefix("loadbalancer.").unwrap_or_default() {
             "server.port" => match label.value.parse() {
                 Ok(port) if port > 0 => self.port = Some(port),
@@ -373,26 +415,15 @@ impl Backend {
             },
             "server.scheme" if label.value == "h2c" => self.protocol = UpstreamProtocol::H2c,
             "server.scheme" if label.value == "http" => {}
-            "server.scheme" if label.value == "https" => {
-                self.has_tls = true;
-                label.at.warn_with(
-                    "the certificate of the service is not verified",
-                    "to verify it, define the route in `x-gantry.ingress`",
-                );
-            }
-            "sticky" | "sticky.cookie" if !label.is_true() => {}
+            "server.scheme" if label.value == "https" => self.tls = Some(label),
             option if option.starts_with("sticky") => {
-                let default = || StickyCookie::named(default_cookie(service_name));
-                let cookie = self.sticky.get_or_insert_with(default);
-                match (option.trim_start_matches("sticky.cookie."), label.value.parse::<u32>()) {
-                    ("name", _) => cookie.name = label.value.to_string(),
-                    ("path", _) => cookie.path = Some(label.value.to_string()),
-                    ("maxage", Ok(seconds)) => cookie.max_age = (seconds > 0).then(|| DurationMs::secs(seconds.into())),
-                    ("sticky" | "sticky.cookie" | "httponly" | "secure", _) if label.is_true() => {}
-                    _ => label.ignore("the cookie is HttpOnly, SameSite=Lax, and Secure over HTTPS"),
+                if let Err(error) = set_sticky(&mut self.sticky, &default_cookie(service_name), option, label.value) {
+                    label.reject(&error.to_string(), "correct or remove it");
                 }
             }
             "passhostheader" if label.is_true() => {}
+            "passhostheader" if label.value.eq_ignore_ascii_case("false") => self.host = Some(service_name.to_string()),
+            "serverstransport" => self.transport = Some(label),
             option if option.starts_with("healthcheck.") => {
                 label.ignore("the ingress uses the service's 'healthcheck'")
             }

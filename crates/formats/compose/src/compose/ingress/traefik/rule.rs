@@ -1,6 +1,7 @@
 //! Parses the rule of a Traefik router, in the syntax of version 2 or 3, into alternatives that are each one ingress match.
 
 use gantry_model::spec::{Conditions, HostPattern, PathPattern, RegexScope, ValueMatch};
+use gantry_traefik::escape;
 
 /// Maximum number of alternatives, which multiply with each `&&`.
 const ALTERNATIVES_MAX: usize = 256;
@@ -39,16 +40,6 @@ pub(super) fn parse(rule: &str) -> Parsed {
         "" => Ok(alternatives),
         _ => Err(parser.syntax_error()),
     }
-}
-
-/// Returns a regular expression for a literal text.
-pub(super) fn escape(text: &str) -> String {
-    let mut escaped = String::new();
-    for character in text.chars() {
-        escaped.extend(r"\.+*?()|[]{}^$".contains(character).then_some('\\'));
-        escaped.push(character);
-    }
-    escaped
 }
 
 struct Parser<'a> {

@@ -4,15 +4,20 @@ use gantry_model::spec::{HostPattern, IngressRule, PathPattern, RuleSource, Valu
 use gantry_model::{Name, Timestamp};
 
 /// A rule, and the router that it comes from.
-pub(super) struct Routed {
-    pub(super) service: Name,
-    pub(super) router: String,
-    pub(super) priority: i64,
-    pub(super) rule: IngressRule,
+pub struct Routed {
+    /// The service or route that has the rule.
+    pub service: Name,
+    /// The name of the router.
+    pub router: String,
+    /// The router's priority, by default the length of its rule.
+    pub priority: i64,
+    /// The translated rule.
+    pub rule: IngressRule,
 }
 
 /// Returns a rule with a lower priority that may get requests of `preferred`; if possible, one with other protections.
-pub(super) fn inversion<'a>(preferred: &Routed, all: &'a [Routed]) -> Option<&'a Routed> {
+#[must_use]
+pub fn inversion<'a>(preferred: &Routed, all: &'a [Routed]) -> Option<&'a Routed> {
     let rank = |routed: &Routed| {
         let source = RuleSource {
             created_at: Timestamp::default(),

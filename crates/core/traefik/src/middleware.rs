@@ -1,29 +1,40 @@
-//! Applies Traefik's middlewares to a rule. Any service of the project may define them, even one whose profile is inactive.
+//! Applies Traefik's middlewares to a rule.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::num::ParseIntError;
-use std::str::FromStr;
-
-use gantry_model::net::{Cidr, CidrError};
+use gantry_model::net::Cidr;
 use gantry_model::spec::{
-    BackendTrust, BasicAuth, Cors, Filters, ForwardAuth, HeaderChanges, INGRESS_RETRIES_MAX, IngressRule, PathRewrite,
-    RateLimit, SecretRef, UrlRedirect,
+    BODY_BUFFER_MEMORY, BackendTrust, BasicAuth, Cors, Filters, ForwardAuth, HeaderChanges, INGRESS_RETRIES_MAX,
+    IngressRule, PathRewrite, RateLimit, UrlRedirect,
 };
-use gantry_model::{ByteSize, DurationMs, Name, UnitError};
+use gantry_model::{ByteSize, DurationMs};
 
-use super::super::protections::service_of_url;
-use super::label::Label;
-use super::rule::escape;
-use crate::compose::{Context, data};
+use crate::error::{ConfigError, ReferenceError};
+use crate::options::Options;
+use crate::provider::{Provider, Section};
+use crate::responses::{compression, error_pages};
+use crate::router::escape;
 
 /// Maximum number of middlewares of a router, including those of chains, which may form a cycle.
 const MIDDLEWARES_MAX: usize = 64;
 
-/// The kinds without an equivalent that do not restrict access.
-const HARMLESS: [&str; 5] = ["circuitbreaker", "compress", "contenttype", "errors", "grpcweb"];
+/// The starts of the options that may stay without effect: ignoring them admits no other client, and changes no request.
+const HARMLESS: &[&str] = &[
+    "buffering.maxresponsebodybytes",
+    "buffering.memresponsebodybytes",
+    "buffering.retryexpression",
+    "circuitbreaker",
+    "contenttype",
+    "headers.accesscontrol",
+    "headers.hostsproxyheaders",
+    "headers.sslforcehost",
+    "headers.sslhost",
+    "headers.sslproxyheaders",
+    "redirectscheme.port",
+    "retry.initialinterval",
+    "stripprefix.forceslash",
+];
 
 /// The options of `headers` that set a response header, with its value if the option is a boolean.
-const RESPONSE_HEADERS: [(&str, &str, Option<&str>); 9] = [
+const RESPONSE_HEADERS: [(&str, &str, Option<&str>); 10] = [
     ("framedeny", "x-frame-options", Some("DENY")),
     ("customframeoptionsvalue", "x-frame-options", None),
     ("contenttypenosniff", "x-content-type-options", Some("nosniff")),
@@ -35,195 +46,95 @@ const RESPONSE_HEADERS: [(&str, &str, Option<&str>); 9] = [
         "content-security-policy-report-only",
         None,
     ),
+    ("featurepolicy", "feature-policy", None),
     ("referrerpolicy", "referrer-policy", None),
     ("permissionspolicy", "permissions-policy", None),
 ];
 
-/// The labels below `traefik.http.middlewares.NAME`.
-type Definition = BTreeMap<String, String>;
-
-/// Why a middleware cannot be applied to a route.
-#[derive(Debug, thiserror::Error)]
-enum MiddlewareError {
-    #[error("no service of the project defines it")]
-    Undefined,
-    #[error("services define it differently")]
-    Ambiguous,
-    #[error("the ingress has no equivalent of {0}")]
-    Unsupported(String),
-    #[error("a route can have only one {0}")]
-    Repeated(String),
-    #[error("{kind}.{name} is missing")]
-    MissingOption { kind: String, name: &'static str },
-    #[error("{name}: {cause}")]
-    Number { name: &'static str, cause: ParseIntError },
-    #[error(transparent)]
-    SourceRange(#[from] CidrError),
-    #[error(transparent)]
-    Period(#[from] UnitError),
-    #[error("usersfile must be /run/secrets/NAME, with a top-level secret of that name")]
-    UsersFile,
-    #[error("the ingress authenticates before it changes the path, so list it first")]
-    AuthenticationAfterRewrite,
-    #[error("address must be a URL")]
-    Address,
-    #[error("'{0}' is no service of the project")]
-    UnknownService(String),
-    #[error("the scheme must be https")]
-    Scheme,
-    #[error("a route can change its path only once, or strip and then add a prefix")]
-    RepeatedRewrite,
-}
-
-/// The different definitions of each middleware.
-#[derive(Default)]
-pub(super) struct Middlewares(BTreeMap<String, BTreeSet<Definition>>);
-
-impl Middlewares {
-    /// Adds those that the labels of one service define.
-    pub(super) fn define(&mut self, labels: &[Label<'_>]) {
-        let mut own = BTreeMap::<&str, Definition>::new();
-        for label in labels {
-            let rest = label.key.strip_prefix("traefik.http.middlewares.");
-            if let Some((name, option)) = rest.and_then(|rest| rest.split_once('.')) {
-                let definition = own.entry(name).or_default();
-                definition.insert(option.to_string(), label.value.to_string());
-            }
-        }
-        for (name, definition) in own {
-            self.0.entry(name.to_string()).or_default().insert(definition);
-        }
-    }
-
-    /// Applies the middlewares that a router's label lists, and reports at that label what cannot be carried out.
-    pub(super) fn apply(&self, label: &Label<'_>, rule: &mut IngressRule, context: &Context<'_>) {
-        let mut chain = Chain {
-            rule,
-            context,
-            pending: label.value.rsplit(',').map(str::to_string).collect(),
-            sign_in: None,
+/// Applies the middlewares of a router, given as a list with commas. Returns a warning for each that has options without effect.
+///
+/// # Errors
+/// Fails if one cannot be carried out. The rule is then incomplete, and must not be served.
+pub fn apply_middlewares(
+    provider: &dyn Provider,
+    names: &str,
+    rule: &mut IngressRule,
+) -> Result<Vec<String>, ReferenceError> {
+    let mut chain = Chain {
+        rule,
+        provider,
+        pending: names
+            .rsplit(',')
+            .map(|name| name.trim().to_string())
+            .filter(|name| !name.is_empty())
+            .collect(),
+        sign_in: None,
+    };
+    let mut warnings = Vec::new();
+    let mut count = 0;
+    while let Some(name) = chain.pending.pop() {
+        count += 1;
+        let applied = match count {
+            ..=MIDDLEWARES_MAX => chain.apply(&name),
+            _ => Err(ConfigError::LongChain(MIDDLEWARES_MAX)),
         };
-        for _ in 0..MIDDLEWARES_MAX {
-            let Some(name) = chain.pending.pop() else {
-                if let Some(forward) = chain.rule.protections.as_set_mut().and_then(|set| set.forward.as_mut()) {
-                    forward.sign_in = chain.sign_in;
-                }
-                return;
-            };
-            let name = local_name(&name);
-            let definitions: Vec<&Definition> = self.0.get(&name).into_iter().flatten().collect();
-            let applied = match definitions[..] {
-                [] if name.is_empty() => continue,
-                [] => Err(MiddlewareError::Undefined),
-                [definition] => chain.apply(definition.clone()),
-                _ => Err(MiddlewareError::Ambiguous),
-            };
-            match applied {
-                Ok(ignored) if ignored.is_empty() => {}
-                Ok(ignored) => label.at.warn_with(
-                    format!("Traefik middleware '{name}': {} has no effect", ignored.join(", ")),
-                    "the ingress has no equivalent",
-                ),
-                Err(reason) => label.reject(
-                    &format!("the route would be served without its middleware '{name}': {reason}"),
-                    "correct or remove it",
-                ),
-            }
+        let ignored = applied.map_err(|cause| ReferenceError::new("middleware", &name, cause))?;
+        if !ignored.is_empty() {
+            warnings.push(format!(
+                "Traefik middleware '{name}': {} has no effect",
+                ignored.join(", ")
+            ));
         }
-        label.reject(
-            &format!("it has {MIDDLEWARES_MAX} or more middlewares"),
-            "shorten its chains",
-        );
     }
-}
-
-/// Returns the name of a middleware or service without the provider, if that is the labels.
-pub(super) fn local_name(name: &str) -> String {
-    let lower = name.trim().to_ascii_lowercase();
-    lower.trim_end_matches("@docker").trim_end_matches("@swarm").to_string()
-}
-
-/// The options of a middleware that have not been read yet.
-struct Options {
-    kind: String,
-    unread: Definition,
-}
-
-impl Options {
-    fn text(&mut self, name: &str) -> Option<String> {
-        self.unread.remove(&format!("{}.{name}", self.kind))
+    let forward = chain.rule.protections.as_set_mut().and_then(|set| set.forward.as_mut());
+    if let (Some(forward), Some(page)) = (forward, chain.sign_in) {
+        forward.sign_in = Some(page);
     }
-
-    fn required(&mut self, name: &'static str) -> Result<String, MiddlewareError> {
-        self.text(name).ok_or_else(|| MiddlewareError::MissingOption {
-            kind: self.kind.clone(),
-            name,
-        })
-    }
-
-    fn is_true(&mut self, name: &str) -> bool {
-        self.text(name).is_some_and(|text| text.eq_ignore_ascii_case("true"))
-    }
-
-    fn parsed<T: FromStr<Err = ParseIntError>>(&mut self, name: &'static str) -> Result<Option<T>, MiddlewareError> {
-        let parsed = self.text(name).map(|text| text.parse::<T>()).transpose();
-        parsed.map_err(|cause| MiddlewareError::Number { name, cause })
-    }
-
-    fn list(&mut self, name: &str) -> Vec<String> {
-        let text = self.text(name).unwrap_or_default();
-        let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
-        items.map(str::to_string).collect()
-    }
-
-    /// Reads the options below a name, with the rest of their keys.
-    fn map(&mut self, name: &str) -> Vec<(String, String)> {
-        let prefix = format!("{}.{name}.", self.kind);
-        let below = self.unread.extract_if(.., |key, _| key.starts_with(&prefix));
-        below
-            .map(|(key, value)| (key[prefix.len()..].to_string(), value))
-            .collect()
-    }
+    Ok(warnings)
 }
 
 /// The middlewares of a router while they are applied.
-struct Chain<'a, 'c> {
+struct Chain<'a> {
     rule: &'a mut IngressRule,
-    context: &'a Context<'c>,
+    provider: &'a dyn Provider,
     /// The names of the remaining middlewares, the next one last.
     pending: Vec<String>,
     /// The page that `errors` shows for a 401.
     sign_in: Option<String>,
 }
 
-impl Chain<'_, '_> {
+impl Chain<'_> {
     /// Applies a middleware, and returns the options that have no effect.
-    fn apply(&mut self, unread: Definition) -> Result<Vec<String>, MiddlewareError> {
-        let kind = unread.keys().find_map(|key| key.split('.').next());
-        let kind = kind.unwrap_or_default().to_string();
-        let mut options = Options {
-            kind: kind.clone(),
-            unread,
-        };
-        let is_protection = self.protect(&mut options)?;
-        if !is_protection {
+    fn apply(&mut self, name: &str) -> Result<Vec<String>, ConfigError> {
+        let unread = self.provider.definition(Section::Middlewares, name)?;
+        let kind = unread.keys().find_map(|key| key.split('.').next()).map(str::to_string);
+        let kind = kind.ok_or_else(|| ConfigError::MissingOption("an option".to_string()))?;
+        let mut options = Options { kind, unread };
+        if options.kind == "chain" {
+            // A member without a provider has that of its chain.
+            let suffix = name.find('@').map_or("", |start| &name[start..]);
+            for member in options.required_list("middlewares")?.into_iter().rev() {
+                self.pending
+                    .push(if member.contains('@') { member } else { member + suffix });
+            }
+        } else if !self.protect(&mut options)? {
             self.filter(&mut options)?;
         }
-        let restricts = |key: &&String| {
-            is_protection || *key == "headers.allowedhosts" || key.split('.').next() != Some(kind.as_str())
-        };
-        match options.unread.keys().find(restricts) {
-            Some(key) => Err(MiddlewareError::Unsupported(key.clone())),
-            None => Ok(options.unread.into_keys().collect()),
+        for (key, value) in &options.unread {
+            // Files often spell out the options that are off.
+            if value != "false" && !HARMLESS.iter().any(|start| key.starts_with(start)) {
+                return Err(ConfigError::Unsupported(key.clone()));
+            }
         }
+        Ok(options.unread.into_keys().collect())
     }
 
     /// Applies a middleware if it is a protection, and returns whether it is.
-    fn protect(&mut self, options: &mut Options) -> Result<bool, MiddlewareError> {
+    fn protect(&mut self, options: &mut Options) -> Result<bool, ConfigError> {
         let is_repeated = match options.kind.as_str() {
             "ipallowlist" | "ipwhitelist" => {
-                let ranges = options.required("sourcerange")?;
-                let ranges: Result<Vec<_>, _> = ranges.split(',').map(|range| range.trim().parse::<Cidr>()).collect();
+                let ranges = options.required_list("sourcerange")?;
+                let ranges: Result<Vec<_>, _> = ranges.iter().map(|range| range.parse::<Cidr>()).collect();
                 !std::mem::replace(&mut self.rule.protections.allow, ranges?).is_empty()
             }
             "ratelimit" => {
@@ -241,22 +152,14 @@ impl Chain<'_, '_> {
             _ => return Ok(false),
         };
         match is_repeated {
-            true => Err(MiddlewareError::Repeated(options.kind.clone())),
+            true => Err(ConfigError::Repeated(options.kind.clone())),
             false => Ok(true),
         }
     }
 
-    fn basic(&self, options: &mut Options) -> Result<BasicAuth, MiddlewareError> {
-        let secret = options.text("usersfile").map(|path| {
-            let name = path.strip_prefix("/run/secrets/").and_then(|name| Name::new(name).ok());
-            let declared = name.filter(|name| self.context.secrets.contains(name));
-            declared.ok_or(MiddlewareError::UsersFile)
-        });
-        let secret = secret.transpose()?;
-        let used = secret.iter().map(|name| (data::Kind::Secret, name.clone()));
-        self.context.used.borrow_mut().extend(used);
+    fn basic(&self, options: &mut Options) -> Result<BasicAuth, ConfigError> {
         Ok(BasicAuth {
-            secret: secret.map(SecretRef::new),
+            secret: self.provider.users_secret(options)?,
             users: options.list("users"),
             realm: options.text("realm").unwrap_or_else(|| "traefik".to_string()),
             user_header: options.text("headerfield"),
@@ -264,26 +167,30 @@ impl Chain<'_, '_> {
         })
     }
 
-    fn forward(&self, options: &mut Options) -> Result<ForwardAuth, MiddlewareError> {
+    fn forward(&self, options: &mut Options) -> Result<ForwardAuth, ConfigError> {
         if self.rule.filters.rewrite_path.is_some() {
-            return Err(MiddlewareError::AuthenticationAfterRewrite);
+            return Err(ConfigError::AuthenticationAfterRewrite);
         }
         let url = options.required("address")?;
-        let (_, rest) = url.split_once("://").ok_or(MiddlewareError::Address)?;
+        let (_, rest) = url.split_once("://").ok_or(ConfigError::Invalid("address", "a URL"))?;
         let host = rest.split(['/', '?', ':']).next().unwrap_or_default();
-        let mut backend = service_of_url(&url, self.context);
+        let mut backend = self.provider.service_of_url(&url);
         if backend.is_none() && !host.contains(['.', '[']) {
-            return Err(MiddlewareError::UnknownService(host.to_string()));
+            return Err(ConfigError::UnknownService(host.to_string()));
         }
-        if let Some(backend) = &mut backend
-            && options.is_true("tls.insecureskipverify")
-            && let Some(tls) = &mut backend.tls
-        {
-            tls.trust = BackendTrust::Unverified;
+        if let Some(backend) = &mut backend {
+            let is_unverified = options.is_true("tls.insecureskipverify");
+            if let Some(tls) = &mut backend.tls {
+                tls.trust = if is_unverified {
+                    BackendTrust::Unverified
+                } else {
+                    BackendTrust::default()
+                };
+            }
         }
         // The ingress has its own trusted proxies and size limit, and passes on all cookies.
         for name in ["trustforwardheader", "maxresponsebodysize", "addauthcookiestoresponse"] {
-            options.text(name);
+            options.list(name);
         }
         Ok(ForwardAuth {
             url,
@@ -295,13 +202,18 @@ impl Chain<'_, '_> {
         })
     }
 
-    fn filter(&mut self, options: &mut Options) -> Result<(), MiddlewareError> {
+    fn filter(&mut self, options: &mut Options) -> Result<(), ConfigError> {
         match options.kind.as_str() {
-            "chain" => self.pending.extend(options.list("middlewares").into_iter().rev()),
+            "compress" => {
+                let switch = options.unread.remove("compress");
+                if switch.is_none_or(|value| !value.eq_ignore_ascii_case("false")) {
+                    self.rule.filters.compression = Some(compression(options)?);
+                }
+            }
             "headers" => headers(options, self.rule)?,
             "redirectscheme" => {
                 if options.required("scheme")? != "https" {
-                    return Err(MiddlewareError::Scheme);
+                    return Err(ConfigError::Invalid("the scheme", "https"));
                 }
                 let is_permanent = options.is_true("permanent");
                 options.unread.retain(|_, port| port != "443");
@@ -321,6 +233,10 @@ impl Chain<'_, '_> {
             "buffering" => {
                 let bytes = options.parsed::<u64>("maxrequestbodybytes")?;
                 self.rule.body_max = bytes.filter(|bytes| *bytes > 0).map(ByteSize).or(self.rule.body_max);
+                // This only decides when a body goes to disk, and the node's memory is shared.
+                options.parsed::<u64>("memrequestbodybytes")?;
+                options.unread.remove("buffering");
+                self.rule.body_buffer = Some(BODY_BUFFER_MEMORY);
             }
             "retry" => {
                 let attempts = options.parsed::<u32>("attempts")?.unwrap_or(1);
@@ -338,13 +254,20 @@ impl Chain<'_, '_> {
                 self.sign_in = Some(format!("$scheme://$http_host{page}"));
                 options.unread.retain(|key, _| !key.starts_with("errors."));
             }
+            "errors" => {
+                // As in Traefik, the client gets the page of the first middleware with the status.
+                self.rule
+                    .filters
+                    .error_pages
+                    .extend(error_pages(options, self.provider)?);
+            }
             kind if HARMLESS.contains(&kind) => {}
-            kind => return Err(MiddlewareError::Unsupported(kind.to_string())),
+            kind => return Err(ConfigError::Unsupported(kind.to_string())),
         }
         Ok(())
     }
 
-    fn rewrite(&mut self, options: &mut Options) -> Result<(), MiddlewareError> {
+    fn rewrite(&mut self, options: &mut Options) -> Result<(), ConfigError> {
         const STRIP_END: &str = ")?/?";
         let regex = |pattern: String, replacement: String| PathRewrite::Regex { pattern, replacement };
         let strip = |prefixes: &[String]| regex(format!("^({}{STRIP_END}", prefixes.join("|")), "/".to_string());
@@ -359,7 +282,7 @@ impl Chain<'_, '_> {
                 filters.forwards_prefix = false;
                 PathRewrite::Full(options.required("path")?)
             }
-            (_, Some(_)) => return Err(MiddlewareError::RepeatedRewrite),
+            (_, Some(_)) => return Err(ConfigError::RepeatedRewrite),
             ("stripprefix", None) => {
                 let prefixes = options.list("prefixes");
                 filters.forwards_prefix = true;
@@ -381,14 +304,8 @@ fn require_https(filters: &mut Filters, is_permanent: bool) {
     filters.has_legacy_get_statuses = true;
 }
 
-fn rate_limit(options: &mut Options) -> Result<Option<RateLimit>, MiddlewareError> {
-    let period = match options.text("period") {
-        Some(text) => match text.parse::<u32>() {
-            Ok(seconds) => DurationMs::secs(seconds.into()),
-            Err(_) => text.parse::<DurationMs>()?,
-        },
-        None => DurationMs::secs(1),
-    };
+fn rate_limit(options: &mut Options) -> Result<Option<RateLimit>, ConfigError> {
+    let period = options.duration("period")?.unwrap_or(DurationMs::secs(1));
     let burst = options.parsed::<u32>("burst")?.unwrap_or(1).max(1);
     let requests = options.parsed::<u32>("average")?.filter(|average| *average > 0);
     Ok(requests.map(|requests| RateLimit {
@@ -409,7 +326,7 @@ fn set(changes: &mut HeaderChanges, name: &str, value: &str) {
     }
 }
 
-fn headers(options: &mut Options, rule: &mut IngressRule) -> Result<(), MiddlewareError> {
+fn headers(options: &mut Options, rule: &mut IngressRule) -> Result<(), ConfigError> {
     let filters = &mut *rule.filters;
     for (name, value) in options.map("customrequestheaders") {
         match name.as_str() {

@@ -31,6 +31,7 @@ const SKIPPED: &[(&str, &str)] = &[
     ("kubernetes/openid.rs", "OpenID Connect discovery"),
     ("cli/library/src/workflows/kubernetes/mod.rs", "the output of the CLI"),
     ("console_session.rs", "the claims of a session"),
+    ("ingress/traefik/resources.rs", "the configuration of Traefik"),
 ];
 
 /// Strings that are not paths but resemble one: the end of the file's path, the string, and what it is.

@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::unread;
 
 pub(super) const PREFIX: &str = "nginx.ingress.kubernetes.io/";
-/// The module `traefik` reads or refuses all annotations with this prefix.
+/// The prefix of the annotations that `Router` reads or refuses.
 pub(super) const TRAEFIK_PREFIX: &str = "traefik.ingress.kubernetes.io/";
 
 /// The annotations of an Ingress that have not been read yet.

@@ -576,3 +576,17 @@ services:
     let refused = load_with(&[dynamic, "tls: {options: {default: {}}}"].concat());
     assert!(line(&refused.diagnostics[0]).contains("unsupported section 'tls.options'"));
 }
+
+#[test]
+fn a_rule_that_responds_needs_no_port_and_variables_are_checked() {
+    let with_variable = |name: &str| {
+        rules(&format!(
+            "x-gantry:\n  ingress: {{host: a, priority: 2, respond: {{body: ok}}, computed_headers: {{name: b, value: '$${{{name}}}'}}}}"
+        ))
+    };
+    let (read, diagnostics) = with_variable("host");
+    assert_eq!(diagnostics, Vec::<String>::new());
+    assert_eq!(shown(&read), ["a/ [priority 2]"]);
+    assert_eq!(read[0].filters.computed_headers[0].value, "${host}");
+    assert!(with_variable("hots").1.concat().contains("unknown variable 'hots'"));
+}

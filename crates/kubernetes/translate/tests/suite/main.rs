@@ -17,6 +17,7 @@ mod gangs;
 mod gateways;
 mod in_place;
 mod ingress_nginx;
+mod ingress_snippets;
 mod ingress_traefik;
 mod ingresses;
 mod injection;

@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use gantry_ingress::SnapshotDelta;
 use gantry_model::assignment::{FrontendAssignment, PreviousRoute, RouteAssignment};
 use gantry_model::spec::{
-    BackendRef, Cors, FixedResponse, HeaderChanges, IngressRule, Mirror, PathRewrite, PortMapping, Protocol, Redirect,
-    ResolvedBackend, StickyCookie, UrlRedirect, ValueMatch, WeightedBackend,
+    BackendRef, ComputedHeader, ConditionalRewrite, Cors, DirectResponse, FixedResponse, HeaderChanges, HeaderTarget,
+    IngressRule, Mirror, PathRewrite, PortMapping, Protocol, Redirect, ResolvedBackend, StickyCookie, UrlRedirect,
+    ValueMatch, WeightedBackend,
 };
 use gantry_model::{DurationMs, ReplicaId, ServiceId, Timestamp};
 
@@ -514,4 +515,79 @@ fn a_request_beyond_its_steps_does_not_reach_the_next_rule() {
     fixture.apply(rules);
     assert_eq!(fixture.send(&long, "").status, 400);
     assert_eq!(fixture.send("GET /id/a", "").status, 200);
+}
+
+#[test]
+fn a_rerouted_request_passes_the_protections_of_its_new_rule() {
+    let fixture = Fixture::new();
+    let rewrite = |pattern: &str, replacement: &str, reroutes: bool| ConditionalRewrite {
+        pattern: pattern.to_string(),
+        replacement: replacement.to_string(),
+        status: None,
+        reroutes,
+    };
+    let mut first = fixture.rule("/old", 2);
+    first.conditions.priority = 1;
+    first.conditions.skips_rerouted = true;
+    first.filters.rewrites = vec![rewrite("^/old(.*)", "${1}?new", true)];
+    let mut denied = fixture.rule("/data", 2);
+    denied.protections.deny = vec!["0.0.0.0/0".parse().expect("a network")];
+    let mut root = fixture.rule("/", 1);
+    root.filters.rewrites = vec![
+        rewrite("^/cycle", "/cycle", true),
+        rewrite("^/f(.*)", "/public/${1}", false),
+    ];
+    fixture.apply(vec![root, denied, fixture.rule("=/old/data", 3), first]);
+    for (path, status) in [
+        ("/old/data", 403),
+        ("/old%2Fdata", 400),
+        ("/cycle", 500),
+        ("/f../data", 400),
+    ] {
+        assert_eq!(fixture.send(&format!("GET {path}"), "").status, status, "{path}");
+    }
+    for (sent, received) in [
+        ("GET /old/old/a?b", "GET /old/a?new&b "),
+        ("GET /fa?b", "GET /public/a?b "),
+    ] {
+        assert_eq!(fixture.send(sent, "").status, 200);
+        assert!(fixture.received().starts_with(received), "{sent}");
+    }
+}
+
+#[test]
+fn headers_are_computed_and_a_rule_responds_itself() {
+    let fixture = Fixture::new();
+    let computed = |target: HeaderTarget, name: &str, value: &str| ComputedHeader {
+        target,
+        name: name.to_string(),
+        value: value.to_string(),
+        appends: false,
+    };
+    let mut root = fixture.rule("/", 1);
+    root.filters.computed_headers = vec![
+        computed(HeaderTarget::Request, "x-url", "${scheme}://${http_host}${request_uri}"),
+        computed(HeaderTarget::Request, "x-user", "${http_x_absent}"),
+        computed(HeaderTarget::Response, "x-method", "${request_method}"),
+        computed(HeaderTarget::Success, "x-echo", "${http_x_user}"),
+    ];
+    let mut gone = fixture.rule("/gone", 2);
+    gone.filters = root.filters.clone();
+    gone.filters.respond = Some(DirectResponse {
+        status: 410,
+        body: "moved away".to_string(),
+        content_type: None,
+    });
+    fixture.apply(vec![root, gone]);
+
+    let response = fixture.send("GET /a?b", "x-user: ${host}\r\nx-url: forged\r\n");
+    assert_eq!(values(&response.head, "x-echo"), "${host}");
+    let received = fixture.received();
+    assert_eq!(values(&received, "x-url"), "http://a.test:8080/a?b");
+    assert_eq!(header(&received, "x-user"), None);
+
+    let response = fixture.send("GET /gone", "x-user: a\r\n");
+    assert_eq!((response.status, response.body.as_str()), (410, "moved away"));
+    assert_eq!(values(&response.head, "x-method"), "GET");
+    assert_eq!(header(&response.head, "x-echo"), None);
 }

@@ -1,0 +1,249 @@
+//! The snippets of ingress-nginx.
+
+use gantry_kube_objects::Status;
+use gantry_model::resource::{Kind, ResourceKey, Spec};
+use gantry_model::spec::{
+    IngressRule, PlainRequest, RegexScope, RequestVariables, RuleSource, StepBudget, compile_regex,
+};
+use gantry_model::{Name, Timestamp};
+use serde_json::{Map, Value, json};
+
+use crate::cluster::{Cluster, assert_refused};
+
+/// Has every kind of directive that the chart of Nextcloud recommends.
+const FILE_SERVER: &str = r"
+server_tokens off;
+proxy_hide_header X-Powered-By;
+rewrite ^/.well-known/webfinger /index.php/.well-known/webfinger last;
+rewrite ^/old/(.*) /$1 break;
+rewrite ^/twice(.*) /twice/x$1 last;
+rewrite ^/moved /new? permanent;
+rewrite ^/.well-known/host-meta /public.php?service=meta;
+location = /.well-known/caldav { return 301 $scheme://$host/dav; }
+location = /robots.txt { allow all; log_not_found off; access_log off; }
+location ~ ^/(?:config|data)/ { deny all; }
+location ~* \.(BAK|OLD)$ { return 302 /gone/$1; }
+location = /data/ping { deny all; return 200 pong; }
+location /status { deny 192.0.2.1; allow 192.0.2.0/24; deny all; }
+";
+
+fn try_apply(cluster: &mut Cluster, name: &str, path: &str, annotations: &[(&str, &str)]) -> Result<(), Status> {
+    let qualified = |(key, value): &(&str, &str)| (format!("nginx.ingress.kubernetes.io/{key}"), Value::from(*value));
+    let annotations: Map<String, Value> = annotations.iter().map(qualified).collect();
+    let backend = json!({"service": {"name": name, "port": {"number": 80}}});
+    let paths = json!([{"path": path, "pathType": "Prefix", "backend": backend}]);
+    let ingress = json!({
+        "metadata": {"annotations": annotations},
+        "spec": {"ingressClassName": "nginx", "rules": [{"host": "a.test", "http": {"paths": paths}}]},
+    });
+    cluster.try_apply(&format!("Ingress/{name}"), &ingress.to_string())
+}
+
+/// Returns the rules of the Ingresses `other` and `web`, in order of precedence.
+fn rules(cluster: &Cluster) -> Vec<IngressRule> {
+    let mut rules = Vec::new();
+    for name in ["other", "web"] {
+        let stored = cluster
+            .state()
+            .resource(&ResourceKey::new(Kind::Route, "default", name));
+        if let Some(Spec::Route(route)) = stored.map(|stored| &stored.spec) {
+            rules.extend(route.rules.iter().cloned());
+        }
+    }
+    let name = Name::new("default").expect("valid name");
+    let source = RuleSource {
+        created_at: Timestamp(0),
+        namespace: name.clone(),
+        name,
+    };
+    rules.sort_by_key(|rule| rule.precedence(source.clone(), 0));
+    rules
+}
+
+/// Returns the status for the client 192.0.2.1, or the target that a backend receives.
+fn outcome(mut rules: Vec<IngressRule>, target: &str) -> String {
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    let request = PlainRequest {
+        host: "a.test".to_string(),
+        path: path.to_string(),
+        query: query.to_string(),
+        ..PlainRequest::default()
+    };
+    let budget = StepBudget::default();
+    let matches = |rule: &&IngressRule| rule.matcher().expect("valid rule").matches(&request, &budget) == Ok(true);
+    let rule = rules.iter().find(matches).expect("a rule").clone();
+    if rule
+        .protections
+        .deny
+        .iter()
+        .any(|network| network.contains([192_u8, 0, 2, 1].into()))
+    {
+        return "403".to_string();
+    }
+    let variables = RequestVariables {
+        request: &request,
+        scheme: "http",
+        authority: "a.test",
+        request_uri: target,
+        request_id: None,
+        client: None,
+    };
+    rules.retain(|rule| !rule.conditions.skips_rerouted);
+    for rewrite in &rule.filters.rewrites {
+        let regex = compile_regex(&rewrite.pattern, RegexScope::Anywhere).expect("valid pattern");
+        if let Some(next) = rewrite.apply(&regex, &variables, &budget).expect("within the budget") {
+            return match rewrite.status {
+                Some(status) => format!("{status} {next}"),
+                None if rewrite.reroutes => outcome(rules, &next),
+                None => next,
+            };
+        }
+    }
+    let response = rule.filters.respond.as_ref();
+    response.map_or_else(|| target.to_string(), |response| response.status.to_string())
+}
+
+#[test]
+fn locations_and_rewrites_apply_to_the_host_in_the_order_of_nginx() {
+    let mut cluster = Cluster::new();
+    assert_eq!(
+        try_apply(
+            &mut cluster,
+            "other",
+            "/data/a-path-that-is-longer-than-any-expression",
+            &[]
+        ),
+        Ok(())
+    );
+    let annotations = [
+        ("proxy-body-size", "4G"),
+        ("enable-cors", "true"),
+        ("server-snippet", FILE_SERVER),
+        (
+            "configuration-snippet",
+            "rewrite ^/b/(.*) /$1 break; rewrite ^/l/(.*) /$1;",
+        ),
+    ];
+    assert_eq!(try_apply(&mut cluster, "web", "/", &annotations), Ok(()));
+    cluster.assert_warned("line 9: a location has no backend");
+    for (target, expected) in [
+        ("/files?a", "/files?a"),
+        ("/.well-known/webfinger?a", "/index.php/.well-known/webfinger?a"),
+        ("/.well-known/host-meta?a", "/public.php?service=meta&a"),
+        ("/.well-known/caldav?a", "301 http://a.test/dav"),
+        ("/moved?a", "301 http://a.test/new"),
+        ("/twice", "/twice/x"),
+        ("/robots.txt", "404"),
+        ("/a/b.bak", "302 http://a.test/gone/bak"),
+        ("/data/b.bak", "403"),
+        ("/data/a-path-that-is-longer-than-any-expression", "403"),
+        ("/data/ping", "200"),
+        ("/statuses", "403"),
+        ("/old/data/a", "403"),
+        ("/l/data/a", "403"),
+        ("/b/data/a", "/data/a"),
+    ] {
+        assert_eq!(outcome(rules(&cluster), target), expected, "{target}");
+    }
+    let root = rules(&cluster).pop().expect("a rule");
+    assert_eq!(root.backends[0].response_headers.remove, ["X-Powered-By"]);
+}
+
+#[test]
+fn headers_are_set_and_inherited() {
+    let mut cluster = Cluster::new();
+    let own =
+        "add_header X-Id $req_id; more_set_headers 'X-Frame-Options: DENY'; proxy_set_header Upgrade $http_upgrade;";
+    let annotations = [
+        (
+            "auth-url",
+            "http://outpost.sso.svc.cluster.local:9000/outpost.goauthentik.io/auth/nginx",
+        ),
+        (
+            "auth-signin",
+            "https://a.test/outpost.goauthentik.io/start?rd=$scheme://$http_host$escaped_request_uri",
+        ),
+        ("auth-response-headers", "Set-Cookie,X-authentik-username"),
+        ("auth-snippet", "proxy_set_header X-Forwarded-Host $http_host;"),
+        ("server-snippet", "add_header X-Lost 1; more_clear_headers Via;"),
+        ("configuration-snippet", own),
+    ];
+    assert_eq!(try_apply(&mut cluster, "web", "/", &annotations), Ok(()));
+    let rule = rules(&cluster).remove(0);
+    let headers = rule.filters.computed_headers.iter();
+    assert_eq!(
+        Vec::from_iter(headers.map(|header| format!("{:?} {}={}", header.target, header.name, header.value))),
+        [
+            "Authentication X-Forwarded-Host=${http_host}",
+            "Response Via=",
+            "Response X-Frame-Options=DENY",
+            "Success X-Id=${request_id}"
+        ]
+    );
+}
+
+#[test]
+fn the_first_entry_of_an_address_list_decides() {
+    for (snippet, allowed, denied) in [
+        ("deny 10.0.0.1; allow 10.0.0.0/8; deny all;", 1, 1),
+        ("allow 10.0.0.0/8; deny 10.0.0.1; deny all;", 1, 0),
+        ("allow 10.0.0.0/8; deny ::1;", 0, 1),
+        ("deny all; allow 10.0.0.1;", 0, 2),
+        ("allow all; deny all;", 0, 0),
+    ] {
+        let mut cluster = Cluster::new();
+        assert_eq!(
+            try_apply(&mut cluster, "web", "/", &[("configuration-snippet", snippet)]),
+            Ok(())
+        );
+        let lists = rules(&cluster).remove(0).protections;
+        assert_eq!((lists.allow.len(), lists.deny.len()), (allowed, denied), "{snippet}");
+    }
+}
+
+#[test]
+fn other_directives_are_refused_by_name() {
+    let mut cluster = Cluster::new();
+    for (snippet, expected) in [
+        (
+            "server_tokens off;\nif ($a) { return 403; }",
+            "line 2: if: is not supported",
+        ),
+        ("client_max_body_size 1m;", "use the annotation proxy-body-size"),
+        ("location /a {\n\nproxy_pass http://b; }", "line 3: proxy_pass"),
+        ("location /a { allow 10.0.0.1; deny 10.0.0.0/8; }", "exception"),
+        ("location '/a b' { deny all; }", "percent-encoded"),
+        ("location /a { deny all;", "lacks"),
+        ("rewrite ^/a /b; rewrite ^/b /c;", "without a flag"),
+        ("add_header A $upstream_addr;", "$upstream_addr"),
+    ] {
+        assert_refused(
+            try_apply(&mut cluster, "web", "/", &[("server-snippet", snippet)]),
+            422,
+            expected,
+        );
+    }
+}
+
+#[test]
+fn a_new_class_closes_the_ingresses_that_it_cannot_serve() {
+    let mut cluster = Cluster::new();
+    cluster.apply("IngressClass/nginx", "spec: {controller: k8s.io/ingress-nginx}");
+    assert_eq!(try_apply(&mut cluster, "other", "/", &[]), Ok(()));
+    assert_eq!(
+        try_apply(&mut cluster, "web", "/admin", &[("enable-modsecurity", "true")]),
+        Ok(())
+    );
+    cluster.delete("IngressClass/nginx");
+    cluster.apply("IngressClass/nginx", "spec: {controller: gantry.io/ingress}");
+    cluster.assert_warned("enable-modsecurity");
+    cluster.apply("Service/web", "spec: {ports: [{port: 80}]}");
+    let closed =
+        |cluster: &Cluster| Vec::from_iter(rules(cluster).iter().map(|rule| rule.filters.fixed_response.is_some()));
+    assert_eq!(closed(&cluster), [true, false]);
+    assert_eq!(
+        try_apply(&mut cluster, "web", "/admin", &[("enable-modsecurity", "false")]),
+        Ok(())
+    );
+    assert_eq!(closed(&cluster), [false, false]);
+}

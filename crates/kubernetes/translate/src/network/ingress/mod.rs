@@ -4,6 +4,7 @@
 
 mod annotations;
 mod canary;
+mod closed;
 mod compression;
 mod https;
 mod overridden;
@@ -138,7 +139,7 @@ pub(crate) fn follow_class(write: &mut Write<'_>, class: &str) -> Result<(), Sta
         let is_served = route_of(&key).stored(write.state()).is_some();
         if named_class(&ingress) == Some(class) && is_served == foreign_class(write.state(), &ingress).is_some() {
             depend_on(write, &key);
-            let warnings = sync(write, &ingress)?;
+            let warnings = sync_or_close(write, &ingress)?;
             for warning in warnings.into_iter().filter(|_| !is_served) {
                 write.warn(format!("Ingress {}/{}: {warning}", key.namespace, key.name));
             }
@@ -163,9 +164,13 @@ fn follow_canary(write: &mut Write<'_>, ingress: &Value) -> Result<(), Status> {
 /// Translates an Ingress again if it has a route. The write of another object never exposes one that has none.
 fn refresh(write: &mut Write<'_>, ingress: &Value) -> Result<(), Status> {
     let key = ObjectKey::of(ingress);
-    if route_of(&key).stored(write.state()).is_some() {
+    if let Some(is_closed) = route_of(&key).stored(write.state()).map(closed::is_closed) {
         depend_on(write, &key);
-        sync(write, ingress)?;
+        if is_closed {
+            sync_or_close(write, ingress)?;
+        } else {
+            sync(write, ingress)?;
+        }
     }
     Ok(())
 }
@@ -195,6 +200,21 @@ fn backends(ingress: &Value) -> impl Iterator<Item = &Value> {
 
 /// Writes the route of a stored Ingress, and returns the warnings.
 fn sync(write: &mut Write<'_>, ingress: &Value) -> Result<Vec<String>, Status> {
+    write_route(write, ingress, None)
+}
+
+/// Like [`sync`], but an Ingress whose annotations are refused gets a route that answers errors.
+fn sync_or_close(write: &mut Write<'_>, ingress: &Value) -> Result<Vec<String>, Status> {
+    match sync(write, ingress) {
+        Err(refusal) if refusal.code == 422 => {
+            write_route(write, &closed::bare(ingress), Some(&refusal.message))?;
+            Ok(vec![format!("is not served as written: {}", refusal.message)])
+        }
+        result => result,
+    }
+}
+
+fn write_route(write: &mut Write<'_>, ingress: &Value, refusal: Option<&str>) -> Result<Vec<String>, Status> {
     let key = ObjectKey::of(ingress);
     let route = route_of(&key);
     let invalid = |error: FieldError| Status::invalid(route.resource, &key.name, &[error]);
@@ -222,7 +242,7 @@ fn sync(write: &mut Write<'_>, ingress: &Value) -> Result<Vec<String>, Status> {
     let (rules, mut warnings) = rules::translate(write.state(), ingress, &canaries, &resources).map_err(invalid)?;
     resources.add_dependencies(write);
     let spec = RouteSpec {
-        rules,
+        rules: closed::close(rules, refusal),
         ..RouteSpec::default()
     };
     route.sync(write, (!spec.rules.is_empty()).then(|| Spec::Route(Box::new(spec))))?;

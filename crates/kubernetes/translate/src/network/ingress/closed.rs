@@ -1,0 +1,48 @@
+//! Closes an Ingress that was stored for another controller, and turns out to be invalid when its class becomes a built-in one.
+//!
+//! Refusing the class would let any namespace block it. Without a route, the requests would go to a less protected Ingress.
+
+use gantry_kube_objects::Json;
+use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
+use gantry_model::resource::{Resource, Spec};
+use gantry_model::spec::{FixedResponse, IngressRule};
+use serde_json::Value;
+
+use super::annotations::PREFIX;
+
+const STATUS: u16 = 503;
+
+/// Returns an Ingress with only the annotations that decide which requests it gets.
+pub(super) fn bare(ingress: &Value) -> Value {
+    let mut bare = ingress.clone();
+    if let Some(annotations) = bare.at_mut("metadata.annotations").as_object_mut() {
+        let is_rewritten = annotations.contains_key(&format!("{PREFIX}rewrite-target"));
+        annotations.retain(|key, _| {
+            key == "kubernetes.io/ingress.class"
+                || matches!(key.strip_prefix(PREFIX), Some("canary" | "server-alias" | "use-regex"))
+        });
+        let uses_regex = annotations
+            .entry(format!("{PREFIX}use-regex"))
+            .or_insert(Value::from("false"));
+        if is_rewritten {
+            *uses_regex = Value::from("true");
+        }
+    }
+    bare
+}
+
+/// Makes rules answer every request with an error, if there is a `reason`.
+pub(super) fn close(mut rules: Vec<IngressRule>, reason: Option<&str>) -> Vec<IngressRule> {
+    if let Some(reason) = reason {
+        for rule in &mut rules {
+            let reason = truncate(reason, MESSAGE_BYTES_MAX).to_string();
+            rule.filters.fixed_response = Some(FixedResponse { status: STATUS, reason });
+        }
+    }
+    rules
+}
+
+/// Returns whether a route answers every request with an error.
+pub(super) fn is_closed(route: &Resource) -> bool {
+    matches!(&route.spec, Spec::Route(spec) if spec.rules.iter().all(|rule| rule.filters.fixed_response.is_some()))
+}

@@ -216,9 +216,6 @@ async fn route(
                 response = Box::pin(matched.page_request().replace(response)).await;
             }
             matched.edit_headers(&mut response);
-            if let Some(computed) = &computed {
-                computed.change_response(&mut response);
-            }
             if let Some(settings) = &rule.spec.filters.compression
                 && let Some(encoding) = compression::negotiate(settings, parts, &mut response)
             {
@@ -272,15 +269,15 @@ impl Matched<'_> {
     /// Reserves the memory of the request. One that starts over has its reservation, but would keep one more rule in memory.
     fn admit(&self, progress: &Progress) -> Result<(), Exceeded> {
         let namespace = &self.rule.setting.account;
-        if progress.earlier_rule.is_some() && self.client.slot.usage(namespace).is_exhausted() {
+        let computed_bytes = self.computed.map_or(0, |computed| computed.bytes as u64);
+        if progress.earlier_rule.is_some()
+            && (self.client.slot.usage(namespace).is_exhausted()
+                || (computed_bytes > 0 && !self.delivery.grow(computed_bytes)))
+        {
             return Err(Exceeded::Namespace);
         }
         self.delivery
-            .admit(namespace, self.request.parts, self.rule.header_bytes)?;
-        let has_room = self
-            .computed
-            .is_none_or(|computed| self.delivery.grow(computed.bytes as u64));
-        has_room.then_some(()).ok_or(Exceeded::Namespace)
+            .admit(namespace, self.request.parts, self.rule.header_bytes + computed_bytes)
     }
 
     /// Takes the steps that [`gantry_model::spec::IngressRule`] lists. Returns `None` if the request must start over.
@@ -531,6 +528,9 @@ impl Matched<'_> {
             if let Some(value) = filters.hsts.as_ref().filter(|_| self.request.client_info.is_https) {
                 response.headers_mut().insert(STRICT_TRANSPORT_SECURITY, value.clone());
             }
+        }
+        if let Some(computed) = self.computed {
+            computed.change_response(response);
         }
     }
 

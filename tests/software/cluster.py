@@ -12,11 +12,12 @@ PATH = "/opt/python/bin:/usr/lib/postgresql/15/bin:/usr/local/bin:/usr/sbin:/usr
 
 class Cluster(clusters.Gantry):
     AGENTS = ("h2", "h3", "h4")
+    root_file_system = staticmethod(upstream.root_file_system)
 
     def start(self):
         super().start()
         variables = [f"PATH={PATH}", "PYTHONPATH=/opt/python", "LANG=C.UTF-8"]
-        self.call("h1", "image", "import", upstream.root_file_system(), BASE, *(f"--change=ENV {variable}" for variable in variables))
+        self.call("h1", "image", "import", self.root_file_system(), BASE, *(f"--change=ENV {variable}" for variable in variables))
 
     def build(self, name, instructions, files=()):
         """Builds an image on the Debian image. `files` are copied into the context."""

@@ -1,4 +1,4 @@
-"""What the tests take from elsewhere: manifests and charts from their repositories, and programs from Debian, PyPI and conda-forge.
+"""What the tests take from elsewhere: manifests and charts from their repositories, and programs from Debian, PyPI, npm and conda-forge.
 
 Everything is downloaded once, into the cache.
 """
@@ -15,6 +15,7 @@ COMMITS = {
     "jupyterhub/zero-to-jupyterhub-k8s": "48ea50e34daddde55d76e30df6ecd47e4abd4d8e",
 }
 DEBIAN_PACKAGES = "busybox,iptables,postgresql,prometheus-node-exporter,python3,python3-psycopg2,python3-pycurl,tini"
+WEB_PACKAGES = "apache2,dokuwiki,gunicorn,nodejs,php-fpm,python3-django"
 IMAGE_PYTHON_PACKAGES = ["patroni[kubernetes]==4.1.6", "jupyterhub==5.5.0", "jupyterhub-kubespawner==7.1.0", "jupyterhub-idle-culler==1.4.0",
                          "jupyter-server==2.17.0", "configurable-http-proxy==0.4.0"]
 # Large, and not needed.
@@ -54,6 +55,14 @@ def install_python_packages(path, packages):
     run(["/usr/bin/python3", "-m", "pip", "install", "-q", "--target", path, *packages])
 
 
+def install_node_package(path, package):
+    run(["npm", "install", "--silent", "--no-audit", "--ignore-scripts", "--omit=optional", "--prefix", path, package])
+
+
+def playwright():
+    return cached("playwright", lambda path: install_node_package(path, "playwright-core@1.61.0")) / "node_modules"
+
+
 def ansible():
     return cached("ansible", lambda path: install_python_packages(path, ["ansible==12.3.0", "kubernetes==34.1.0"]))
 
@@ -80,17 +89,31 @@ def prometheus():
     return debian_packages("prometheus", "trixie", "prometheus") / "usr/bin/prometheus"
 
 
-def root_file_system():
-    """Returns an archive of Debian 12 with all programs that run in pods. This machine must have the same version of Python."""
+def debian_archive(name, packages, customize):
+    """Returns an archive of Debian 12 with the packages. `customize` is called with its root directory."""
 
     def build(archive):
-        root = DIRECTORY / "root"
+        root = DIRECTORY / name
         shutil.rmtree(root, ignore_errors=True)
-        run(["mmdebstrap", "--variant=essential", f"--include={DEBIAN_PACKAGES}", "--aptopt=Dir::Etc::Parts \"/etc/apt/apt.conf.d\"",
+        run(["mmdebstrap", "--variant=essential", f"--include={packages}", "--aptopt=Dir::Etc::Parts \"/etc/apt/apt.conf.d\"",
              *(f"--dpkgopt=path-exclude={pattern}" for pattern in EXCLUDED), "bookworm", root, debian_mirror()])
-        install_python_packages(root / "opt/python", IMAGE_PYTHON_PACKAGES)
-        run(["chroot", root, "sh", "-ec", "rm -r /var/lib/postgresql/*; useradd --create-home --uid 1000 jovyan"])
+        customize(root)
         run(["tar", "--numeric-owner", "--exclude=./dev/*", "-C", root, "-cf", archive, "."])
         shutil.rmtree(root)
 
-    return cached("root.tar", build)
+    return cached(f"{name}.tar", build)
+
+
+def root_file_system():
+    """Returns an archive with the programs that use the Kubernetes API. This machine must have the same version of Python."""
+
+    def customize(root):
+        install_python_packages(root / "opt/python", IMAGE_PYTHON_PACKAGES)
+        run(["chroot", root, "sh", "-ec", "rm -r /var/lib/postgresql/*; useradd --create-home --uid 1000 jovyan"])
+
+    return debian_archive("root", DEBIAN_PACKAGES, customize)
+
+
+def web_applications():
+    """Returns an archive with the applications that run behind the ingress."""
+    return debian_archive("web", WEB_PACKAGES, lambda root: install_node_package(root / "opt/node", "node-red@4.0.9"))

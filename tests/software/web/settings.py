@@ -1,0 +1,7 @@
+DEBUG = False
+ALLOWED_HOSTS = ["office.example.com"]
+SECURE_PROXY_SSL_HEADER = ("HTTP_X_FORWARDED_PROTO", "https")
+SECURE_SSL_REDIRECT = True
+SESSION_COOKIE_SECURE = True
+CSRF_COOKIE_SECURE = True
+STATIC_ROOT = "/var/www/html/static"

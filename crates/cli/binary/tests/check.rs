@@ -293,3 +293,33 @@ fn both_formats_are_read_from_a_pipe() {
         }
     }
 }
+
+const EXPORT: &str = "\
+apiVersion: v1
+kind: List
+items:
+- apiVersion: networking.k8s.io/v1
+  kind: Ingress
+  metadata: {name: web, namespace: shop, uid: a1, resourceVersion: '7'}
+  spec: {ingressClassName: nginx, defaultBackend: {service: {name: web, port: {number: 80}}}}
+  status: {loadBalancer: {}}
+";
+
+#[test]
+fn exported_ingresses_exit_1_unless_they_work_unchanged() {
+    let dir = project(VALID);
+    std::fs::write(dir.path().join("export.yaml"), EXPORT).expect("written");
+    let output = gantry(dir.path(), &["check", "-f", "export.yaml"]);
+    let report = stdout(&output);
+    assert_eq!(output.status.code(), Some(0), "{report}{}", stderr(&output));
+    assert!(report.starts_with("ingress shop/web: works unchanged\n"), "{report}");
+    assert!(report.ends_with("unchanged: 1 of 1\n"), "{report}");
+
+    let chart = EXPORT.replace("uid: a1, ", "").replace("nginx", "alb");
+    std::fs::write(dir.path().join("chart.yaml"), chart).expect("written");
+    let output = gantry(dir.path(), &["check", "--ingresses", "-f", "chart.yaml", "-o", "json"]);
+    assert_eq!(output.status.code(), Some(1), "{}", stderr(&output));
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).expect("valid JSON");
+    assert_eq!(report["summary"], serde_json::json!({"ingresses": 1, "unchanged": 0}));
+    assert_eq!(report["objects"][0]["unchanged"], false);
+}

@@ -20,10 +20,17 @@ pub struct CheckArgs {
     /// Also fail on problems that only prevent deployment, such as an empty image tag or a missing secret
     #[arg(long)]
     strict: bool,
+    /// Report whether each Ingress works unchanged; the default for the output of `kubectl get ingress`
+    #[arg(long)]
+    ingresses: bool,
 }
 
 /// Validates the manifest and prints its errors or the resulting application.
 pub fn run(global: &Global, args: &CheckArgs) -> Outcome {
+    let export = kubernetes::Export::read(global, &args.manifest)?;
+    if args.ingresses || export.is_from_cluster() {
+        return export.check(global);
+    }
     if let Some(manifest) = kubernetes::read(global, &args.manifest, &[])? {
         return manifest.check(global);
     }

@@ -34,7 +34,7 @@ pub(super) fn named_class(ingress: &Value) -> Option<&str> {
     ingress.at("spec.ingressClassName").as_str().or(annotation.as_str())
 }
 
-fn is_default(class: &Value) -> bool {
+pub(super) fn is_default(class: &Value) -> bool {
     class["metadata"]["annotations"][ANNOTATION_DEFAULT] == "true"
 }
 

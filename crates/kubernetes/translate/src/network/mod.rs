@@ -33,6 +33,7 @@ pub(crate) use addresses::IpAddresses;
 pub(crate) use endpoints::EndpointViews;
 pub use endpoints::endpoints_of;
 pub use external::external_endpoint;
+pub use ingress::migration;
 pub(crate) use ingress::{Ingresses, TraefikObjects, follow_class, is_traefik_type, secrets as annotated_secrets};
 pub(crate) use ingress_class::{BUILT_IN as BUILT_IN_CLASS, INGRESS_CLASSES};
 pub(crate) use policy::NetworkPolicies;

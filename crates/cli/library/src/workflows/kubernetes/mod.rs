@@ -3,6 +3,7 @@
 //! Out of scope: the checks and the requests (`gantry-apply`).
 
 mod files;
+mod ingresses;
 mod wait;
 
 use gantry_apply::kubernetes::{Change, Object, Report, Session, parse, validate};
@@ -11,6 +12,7 @@ use gantry_model::{ApiError, plural};
 use gantry_proto::api::change::Action;
 use serde_json::{Value, json};
 
+pub use self::ingresses::Export;
 use self::wait::Goal;
 use super::changes::{action_name, sign};
 use super::manifest::{ManifestArgs, emit_diagnostics};

@@ -7,6 +7,7 @@ mod canary;
 mod closed;
 mod compression;
 mod https;
+pub mod migration;
 mod overridden;
 mod pages;
 mod protections;

@@ -77,7 +77,7 @@ pub(super) fn translate(
 }
 
 /// Returns the hosts of `spec.tls`, each with the index of its entry.
-fn listed_hosts(ingress: &Value) -> Vec<(usize, HostPattern)> {
+pub(super) fn listed_hosts(ingress: &Value) -> Vec<(usize, HostPattern)> {
     let mut listed = Vec::new();
     for (index, entry) in ingress.items("spec.tls").iter().enumerate() {
         let patterns = entry

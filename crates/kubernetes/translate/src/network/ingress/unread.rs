@@ -73,9 +73,14 @@ fn is_harmless(domain: &str, name: &str, value: &str) -> bool {
     let lists = HARMLESS
         .lines()
         .filter_map(|line| line.strip_prefix(domain)?.strip_prefix(' '));
-    lists.flat_map(str::split_whitespace).any(|entry| {
-        let (pattern, required) = entry.split_once('=').unwrap_or((entry, value));
-        let is_named = pattern == name || pattern.strip_suffix('*').is_some_and(|start| name.starts_with(start));
-        is_named && required.eq_ignore_ascii_case(value)
-    })
+    lists
+        .flat_map(str::split_whitespace)
+        .any(|entry| matches_entry(entry, name, value))
+}
+
+/// Returns whether an entry of a list, `NAME` or `NAME*` with an optional `=VALUE`, covers a name with this value.
+pub(super) fn matches_entry(entry: &str, name: &str, value: &str) -> bool {
+    let (pattern, required) = entry.split_once('=').unwrap_or((entry, value));
+    let is_named = pattern == name || pattern.strip_suffix('*').is_some_and(|start| name.starts_with(start));
+    is_named && required.eq_ignore_ascii_case(value)
 }

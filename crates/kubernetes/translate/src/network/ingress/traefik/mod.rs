@@ -23,7 +23,7 @@ use super::annotations::TRAEFIK_PREFIX as PREFIX;
 pub(super) use priority::check_priorities;
 pub(super) use resources::Resources;
 pub(super) use router::{Router, is_for_traefik};
-pub(crate) use writes::{TraefikObjects, is_traefik_type};
+pub(crate) use writes::{TraefikObjects, is_traefik_type, is_translated};
 
 /// Returns Traefik's annotations of an object that are not empty. As in Traefik, the case of a name after [`PREFIX`] does not count.
 fn annotations(object: &Value) -> BTreeMap<String, &str> {

@@ -28,7 +28,7 @@ pub(crate) fn is_traefik_type(resource: &ResourceType) -> bool {
     resource.group == TRAEFIK_GROUP || resource.group == FORMER_GROUP
 }
 
-fn is_translated(resource: &ResourceType) -> bool {
+pub(crate) fn is_translated(resource: &ResourceType) -> bool {
     resource.group == TRAEFIK_GROUP && [MIDDLEWARES, TRANSPORTS].contains(&resource.plural.as_str())
 }
 

@@ -30,6 +30,7 @@ const SKIPPED: &[(&str, &str)] = &[
     ("objects/src/openapi", "OpenAPI documents"),
     ("kubernetes/openid.rs", "OpenID Connect discovery"),
     ("cli/library/src/workflows/kubernetes/mod.rs", "the output of the CLI"),
+    ("workflows/kubernetes/ingresses.rs", "the output of the CLI"),
     ("console_session.rs", "the claims of a session"),
     ("ingress/traefik/resources.rs", "the configuration of Traefik"),
 ];

@@ -31,6 +31,8 @@ impl IngressRule {
             && request.header("upgrade").is_none()
             && self.filters.rewrite_path.is_none()
             && self.filters.rewrites.iter().all(|rewrite| rewrite.status.is_some())
+            && self.filters.fallback.is_none()
+            && self.filters.error_pages.is_empty()
             && is_only_for_challenges(&self.path)
     }
 }

@@ -172,11 +172,15 @@ fn a_challenge_does_not_open_an_application_or_a_gateway() {
     let rewritten = site.rule("shop", "rewritten.test", CHALLENGE);
     rewritten.filters.rewrite_path = Some(PathRewrite::Full("/admin".to_string()));
     require_password(rewritten);
+    let application = site.backend.clone();
+    let with_fallback = site.rule("shop", "fallback.test", CHALLENGE);
+    with_fallback.filters.fallback = Some(application);
+    require_password(with_fallback);
     let attached = site.fixture.route("gateway.test", vec![site.backend.clone()]);
     attached.path = CHALLENGE.parse().expect("a path");
     require_password(attached);
     site.fixture.apply();
-    for host in ["all.test", "either.test", "rewritten.test"] {
+    for host in ["all.test", "either.test", "rewritten.test", "fallback.test"] {
         assert_eq!(site.fixture.rig.get(host, CHALLENGE).0, 401, "{host}");
     }
     let request = format!("GET {CHALLENGE} HTTP/1.1\r\nhost: gateway.test\r\n\r\n");

@@ -166,6 +166,15 @@ fn tls_without_a_secret_asks_for_the_default_certificate_and_serves_no_plain_tex
 }
 
 #[test]
+fn a_snippet_replaces_the_default_hsts() {
+    let snippet = "add_header Strict-Transport-Security max-age=1;";
+    let mut cluster = with("Prefix /", &[("configuration-snippet", snippet)]);
+    cluster.apply("Ingress/web", TLS);
+    let rule = rules(&cluster).remove(0);
+    assert!(rule.tls.is_some() && rule.filters.hsts.is_none());
+}
+
+#[test]
 fn an_ingress_without_tls_follows_its_host_unless_it_opts_out() {
     for (annotation, expected) in [("use-regex", true), ("ssl-redirect", false)] {
         let rule = rules(&with("Prefix /api", &[(annotation, "false")])).remove(0);
@@ -196,7 +205,11 @@ fn a_challenge_that_cert_manager_adds_reaches_its_solver() {
         ..PlainRequest::default()
     };
     for kind in ["Exact", "Prefix", "ImplementationSpecific"] {
-        for annotation in [("rewrite-target", "/"), ("permanent-redirect", "https://b.test/")] {
+        for annotation in [
+            ("rewrite-target", "/"),
+            ("permanent-redirect", "https://b.test/"),
+            ("default-backend", "web"),
+        ] {
             let cluster = with(&format!("{kind} {path}"), &[annotation]);
             assert!(rules(&cluster)[0].solves_challenge(&request), "{kind} {annotation:?}");
             assert_eq!(

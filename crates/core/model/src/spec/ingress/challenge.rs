@@ -33,15 +33,19 @@ impl IngressRule {
             && self.filters.rewrites.iter().all(|rewrite| rewrite.status.is_some())
             && self.filters.fallback.is_none()
             && self.filters.error_pages.is_empty()
-            && is_only_for_challenges(&self.path)
+            && self.path.is_only_for_challenges()
     }
 }
 
-fn is_only_for_challenges(pattern: &PathPattern) -> bool {
-    match pattern {
-        PathPattern::Prefix(path) | PathPattern::Exact(path) => path.starts_with(DIRECTORY),
-        PathPattern::Regex(text, _) => {
-            !text.contains('|') && text.trim_start_matches('^').replace(r"\.", ".").starts_with(DIRECTORY)
+impl PathPattern {
+    /// Returns whether the pattern was written for ACME challenges, and not for an application.
+    #[must_use]
+    pub fn is_only_for_challenges(&self) -> bool {
+        match self {
+            Self::Prefix(path) | Self::Exact(path) => path.starts_with(DIRECTORY),
+            Self::Regex(text, _) => {
+                !text.contains('|') && text.trim_start_matches('^').replace(r"\.", ".").starts_with(DIRECTORY)
+            }
         }
     }
 }

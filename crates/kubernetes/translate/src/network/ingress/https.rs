@@ -1,7 +1,7 @@
 //! What `spec.tls` means for a rule besides its certificate: the redirect to HTTPS, and HSTS.
 
 use gantry_model::Name;
-use gantry_model::spec::{HeaderChanges, IngressRule};
+use gantry_model::spec::{Filters, IngressRule};
 use gantry_state::State;
 
 use super::settings::Settings;
@@ -20,14 +20,13 @@ pub(super) fn secure(rule: &mut IngressRule, settings: &Settings) {
             rule.filters.prefers_https = true;
         }
     }
-    if has_tls && settings.is_for_nginx && !changes_hsts(&rule.filters.response_headers) {
+    if has_tls && settings.is_for_nginx && !changes_hsts(&rule.filters) {
         rule.filters.hsts.get_or_insert_with(|| NGINX_HSTS.to_string());
     }
 }
 
-fn changes_hsts(changes: &HeaderChanges) -> bool {
-    let written = changes.set.iter().chain(&changes.add).map(|(name, _)| name);
-    let mut names = written.chain(&changes.remove);
+fn changes_hsts(filters: &Filters) -> bool {
+    let mut names = filters.computed_headers.iter().map(|header| &header.name);
     names.any(|name| name.eq_ignore_ascii_case("strict-transport-security"))
 }
 

@@ -30,12 +30,12 @@ impl Pages {
         Ok(Self { statuses, service })
     }
 
-    /// Adds the fallback and the page to the rules that forward requests.
+    /// Adds the fallback and the page to the rules that forward requests, except to an ACME solver.
     pub(super) fn apply(&self, state: &State, ingress: &Value, rules: &mut [IngressRule]) {
         let backend = self.service.as_ref().map(|name| first_port(state, ingress, name));
         for rule in rules
             .iter_mut()
-            .filter(|rule| !rule.is_stream && !rule.backends.is_empty())
+            .filter(|rule| !rule.is_stream && !rule.backends.is_empty() && !rule.path.is_only_for_challenges())
         {
             if backend.is_some() {
                 rule.filters.fallback.clone_from(&backend);

@@ -252,8 +252,6 @@ impl Translation<'_> {
             rule.filters.forwards_prefix = false;
             rule.filters.url_redirects.clear();
             rule.filters.rewrites.clear();
-            rule.filters.fallback = None;
-            rule.filters.error_pages.clear();
         }
         let at = format!("{at}.backend");
         rule.backends = vec![self.backend(&at, &path["backend"])];

@@ -87,7 +87,8 @@ pub(crate) async fn handle(
         progress,
         is_answered: false,
     };
-    let routed = route(worker, &delivery, request, &mut open.progress).await;
+    let id = OnceCell::new();
+    let routed = route(worker, &delivery, request, &id, &mut open.progress).await;
     open.is_answered = true;
     let mut response = routed.unwrap_or_else(|error| bad_request(request, error));
     // An HTTP/1 connection has one response at a time, which its limit covers.
@@ -158,6 +159,7 @@ async fn route(
     worker: &Worker,
     delivery: &Rc<Delivery>,
     parts: &Parts,
+    id: &OnceCell<Box<str>>,
     progress: &mut Progress,
 ) -> Result<Response<ServerBody>, TargetError> {
     let client = delivery.client();
@@ -165,7 +167,6 @@ async fn route(
     let path = target::path(&parts.uri)?;
     let protocol = progress.upgrade.as_ref().map(|upgrade| upgrade.to.clone());
     let client_info = headers::client_info(&parts.headers, &client.origin, &worker.common.trusted);
-    let id = OnceCell::new();
     let mut request = Outgoing {
         path: &path,
         upgrade: protocol.as_ref(),
@@ -192,7 +193,7 @@ async fn route(
         let Some(rule) = table.route(&scope, &target, &work)?.cloned() else {
             return Ok(text(StatusCode::NOT_FOUND, "no route matches this host and path"));
         };
-        adopt_conventions(worker, &rule, &id, &mut request, &mut progress.trace);
+        adopt_conventions(worker, &rule, id, &mut request, &mut progress.trace);
         let computed = Computed::of(&rule, &target, &request, &work)?;
         let matched = Matched {
             worker,
@@ -208,27 +209,14 @@ async fn route(
         };
         // A request may wait for long, and must then keep only its own rule in memory.
         drop(table);
-        if let Err(exceeded) = matched.admit(progress) {
-            return Ok(matched.own(too_many_requests(exceeded, parts.version), progress));
-        }
-        if let Some(mut response) = matched.respond(progress).await {
-            if response.status().as_u16() >= 400 && !rule.spec.filters.error_pages.is_empty() {
-                response = Box::pin(matched.page_request().replace(response)).await;
-            }
-            matched.edit_headers(&mut response);
-            if let Some(settings) = &rule.spec.filters.compression
-                && let Some(encoding) = compression::negotiate(settings, parts, &mut response)
-            {
-                let compressor = &worker.compressor;
-                Box::pin(compressor.compress(&mut response, encoding, &rule.setting, delivery)).await;
-            }
+        if let Some(response) = matched.answer(progress).await {
             return Ok(response);
         }
         progress.earlier_rule = Some(Arc::clone(&rule));
         progress.trace.stats = None;
         progress.trace.service.clear();
         if let Some(rerouted) = progress.rerouted.take() {
-            return Box::pin(route(worker, delivery, &rerouted, progress)).await;
+            return Box::pin(route(worker, delivery, &rerouted, id, progress)).await;
         }
     }
 }
@@ -266,6 +254,26 @@ struct Matched<'a> {
 }
 
 impl Matched<'_> {
+    /// Returns the response after all of the rule's filters, or `None` if the request must start over.
+    async fn answer(&self, progress: &mut Progress) -> Option<Response<ServerBody>> {
+        if let Err(exceeded) = self.admit(progress) {
+            return Some(self.own(too_many_requests(exceeded, self.request.parts.version), progress));
+        }
+        let mut response = self.respond(progress).await?;
+        let filters = &self.rule.spec.filters;
+        if response.status().as_u16() >= 400 && !filters.error_pages.is_empty() {
+            response = Box::pin(self.page_request().replace(response)).await;
+        }
+        self.edit_headers(&mut response);
+        if let Some(settings) = &filters.compression
+            && let Some(encoding) = compression::negotiate(settings, self.request.parts, &mut response)
+        {
+            let compressor = &self.worker.compressor;
+            Box::pin(compressor.compress(&mut response, encoding, &self.rule.setting, self.delivery)).await;
+        }
+        Some(response)
+    }
+
     /// Reserves the memory of the request. One that starts over has its reservation, but would keep one more rule in memory.
     fn admit(&self, progress: &Progress) -> Result<(), Exceeded> {
         let namespace = &self.rule.setting.account;

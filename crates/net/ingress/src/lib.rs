@@ -41,6 +41,7 @@ mod delivery;
 mod demand;
 mod edits;
 mod encoder;
+mod error_log;
 mod error_page;
 mod event_loop;
 mod external_client;

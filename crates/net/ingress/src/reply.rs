@@ -1,6 +1,6 @@
 //! The responses that the ingress generates itself.
 //!
-//! **Invariant:** a client learns only the status of an error, and whether a site is in maintenance. The reason goes to the access log.
+//! **Invariant:** a client learns only the status of an error, and whether a site is in maintenance. The reason goes to the logs.
 
 use bytes::Bytes;
 use hyper::header::{ACCEPT, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
@@ -15,7 +15,7 @@ const HTML: &str = "text/html; charset=utf-8";
 /// An extension of a response: why the ingress has generated or replaced it.
 #[derive(Clone, Default)]
 pub(crate) struct Cause {
-    /// For the access log.
+    /// For the logs.
     pub(crate) reason: String,
     pub(crate) is_maintenance: bool,
     /// Whether the body is a page of the site, which no other replaces.

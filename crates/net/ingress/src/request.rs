@@ -102,6 +102,9 @@ pub(crate) async fn handle(
     let error = reply::present(request, &mut response);
     let trace = &mut open.progress.trace;
     trace.first_byte_us = (worker.clock)();
+    if let Some(reason) = &error {
+        worker.errors.note(request, trace, status, reason);
+    }
     match &trace.stats {
         Some(stats) => stats.record_response(status, trace.first_byte_us.saturating_sub(trace.started_us)),
         None => drop(worker.common.unrouted.fetch_add(1, Relaxed)),

@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::compression::Compressor;
 use crate::context::Shared;
+use crate::error_log::ErrorLog;
 use crate::external_client::ExternalClient;
 use crate::routing::Routing;
 use crate::slots::Slots;
@@ -24,6 +25,7 @@ pub(crate) struct Worker {
     pub(crate) slots: Rc<Slots>,
     pub(crate) shares: Shares,
     pub(crate) compressor: Compressor,
+    pub(crate) errors: ErrorLog,
     /// Maximum sessions of each UDP listener.
     pub(crate) udp_sessions_max: Cell<usize>,
 }
@@ -39,6 +41,7 @@ impl Worker {
             external: ExternalClient::default(),
             shares: Shares::new(Rc::clone(&clock)),
             compressor: Compressor::default(),
+            errors: ErrorLog::default(),
             clock,
             closing: CancellationToken::new(),
             udp_sessions_max: Cell::new(0),

@@ -24,6 +24,8 @@ pub(crate) struct Index {
     any: Hosts,
     /// The number of rules with HSTS. Without any, no request has to look for one.
     hsts_rules: usize,
+    /// Likewise, the number of rules with a direct response or a conditional rewrite.
+    intercepting_rules: usize,
 }
 
 type Hosts = HashMap<Arc<str>, Arc<Paths>>;
@@ -48,6 +50,7 @@ impl Index {
     }
 
     pub(crate) fn insert(&mut self, rule: &Arc<Rule>) {
+        self.intercepting_rules += usize::from(rule.spec.filters.intercepts());
         self.hsts_rules += usize::from(rule.spec.filters.hsts.is_some());
         let (hosts, key) = self.hosts_mut(&rule.spec.host);
         let paths = Arc::make_mut(hosts.entry(key.into()).or_default());
@@ -69,6 +72,7 @@ impl Index {
 
     /// Removes a rule that was inserted.
     pub(crate) fn remove(&mut self, rule: &Arc<Rule>) {
+        self.intercepting_rules -= usize::from(rule.spec.filters.intercepts());
         self.hsts_rules -= usize::from(rule.spec.filters.hsts.is_some());
         let (hosts, key) = self.hosts_mut(&rule.spec.host);
         let Some(paths) = hosts.get_mut(key).map(Arc::make_mut) else {
@@ -123,6 +127,10 @@ impl Index {
     pub(crate) fn tls_rule(&self, host: &str, namespace: &Name) -> Option<&Arc<Rule>> {
         self.naming(host)
             .find_map(|paths| paths.with_tls.get(namespace)?.first())
+    }
+
+    pub(crate) const fn has_interceptors(&self) -> bool {
+        self.intercepting_rules > 0
     }
 
     pub(crate) const fn has_hsts(&self) -> bool {

@@ -24,7 +24,7 @@ use crate::rule::{Rule, parsed_secret_bytes, parsed_secrets};
 use crate::scope::Scope;
 use crate::snapshot::{IngressSnapshot, SnapshotDelta};
 use crate::stats::{ResponseCounts, RouteReport};
-use crate::target::{TargetError, WithPath};
+use crate::target::{TargetError, WithPath, decoded_readings};
 use crate::work::Work;
 
 /// Path prefix of ACME HTTP-01 challenges (RFC 8555, 8.3).
@@ -378,6 +378,19 @@ impl Table {
             let other = self.find(scope, &WithPath { request, path }, work)?;
             if other.is_some_and(|other| !Arc::ptr_eq(other, rule) && !other.admits_clients_of(rule)) {
                 return Err(TargetError::Protected);
+            }
+        }
+        if scope.is_default && self.default.requests.has_interceptors() {
+            let comes_first = |other: &Rule| other.spec.filters.intercepts() && other.precedence < rule.precedence;
+            for path in &decoded_readings(request.path()) {
+                if self
+                    .default
+                    .requests
+                    .find(&WithPath { request, path }, work, comes_first)?
+                    .is_some()
+                {
+                    return Err(TargetError::Protected);
+                }
             }
         }
         Ok(Some(rule))

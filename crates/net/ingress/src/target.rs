@@ -112,6 +112,32 @@ impl<R: HttpRequest> HttpRequest for WithPath<'_, R> {
     }
 }
 
+/// Returns what an expression of nginx sees in a normalized path with encoded bytes, such as `/a b` for `/a%20b`.
+///
+/// A byte that is not ASCII becomes DEL, which is in the same classes. The second reading covers line feeds: PCRE's `$` also matches
+/// before a final one, and its search continues after others, where a leading `.*` would stop.
+pub(crate) fn decoded_readings(path: &str) -> Vec<String> {
+    const DEL: u8 = 0x7f;
+    if !path.contains('%') {
+        return Vec::new();
+    }
+    let mut decoded = String::with_capacity(path.len());
+    for byte in percent_encoding::percent_decode_str(path) {
+        if byte == b'/' && decoded.ends_with("/.") {
+            decoded.pop();
+        } else if byte != b'/' || !decoded.ends_with('/') {
+            decoded.push(char::from(byte.min(DEL)));
+        }
+    }
+    if decoded.ends_with("/.") {
+        decoded.pop();
+    }
+    let one_line = decoded.strip_suffix('\n').unwrap_or(&decoded).replace('\n', "\r");
+    let mut readings = vec![decoded, one_line];
+    readings.dedup();
+    readings
+}
+
 /// Returns the host in lower case, without port and trailing dot. Empty for an HTTP/1.0 request without a host.
 pub(crate) fn host<'a>(version: Version, uri: &'a Uri, headers: &'a HeaderMap) -> Result<Cow<'a, str>, TargetError> {
     let mut hosts = headers.get_all(HOST).iter();

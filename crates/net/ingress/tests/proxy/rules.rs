@@ -11,8 +11,8 @@ use gantry_ingress::SnapshotDelta;
 use gantry_model::assignment::{FrontendAssignment, PreviousRoute, RouteAssignment};
 use gantry_model::spec::{
     BackendRef, ComputedHeader, ConditionalRewrite, Cors, DirectResponse, FixedResponse, HeaderChanges, HeaderTarget,
-    IngressRule, Mirror, PathRewrite, PortMapping, Protocol, Redirect, ResolvedBackend, StickyCookie, UrlRedirect,
-    ValueMatch, WeightedBackend,
+    IngressRule, Mirror, PathPattern, PathRewrite, PortMapping, Protocol, Redirect, RegexScope, ResolvedBackend,
+    StickyCookie, UrlRedirect, ValueMatch, WeightedBackend,
 };
 use gantry_model::{DurationMs, ReplicaId, ServiceId, Timestamp};
 
@@ -590,4 +590,31 @@ fn headers_are_computed_and_a_rule_responds_itself() {
     assert_eq!((response.status, response.body.as_str()), (410, "moved away"));
     assert_eq!(values(&response.head, "x-method"), "GET");
     assert_eq!(header(&response.head, "x-echo"), None);
+}
+
+#[test]
+fn no_encoding_avoids_a_rule_that_denies_the_decoded_path() {
+    let fixture = Fixture::new();
+    let mut denied = fixture.rule("/", 2);
+    let pattern = r".*(?:\.php$|^/my.files|^/caf..$|^/data/[^/]+$)";
+    denied.path = PathPattern::Regex(pattern.to_string(), RegexScope::Start);
+    denied.conditions.priority = 1;
+    denied.filters.respond = Some(DirectResponse {
+        status: 403,
+        body: String::new(),
+        content_type: None,
+    });
+    fixture.apply(vec![fixture.rule("/", 1), denied]);
+    for (path, status) in [
+        ("/a%20b.ph%70", 403),
+        ("/a.php%0a", 400),
+        ("/a%0Ab.php%0A", 400),
+        ("/my%20files", 400),
+        ("/%2F.%2Fmy%3Ffiles", 400),
+        ("/caf%C3%A9", 400),
+        ("/data%2Fa%5Cb", 400),
+        ("/my%20caf%C3%A9", 200),
+    ] {
+        assert_eq!(fixture.send(&format!("GET {path}"), "").status, status, "{path}");
+    }
 }

@@ -7,11 +7,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use gantry_model::spec::ErrorPage;
+use gantry_model::url_path;
 use hyper::header::{ACCEPT, ALLOW, CONNECTION, HeaderName, HeaderValue, RETRY_AFTER, SET_COOKIE, WWW_AUTHENTICATE};
 use hyper::{Method, Response, StatusCode};
 use percent_encoding::utf8_percent_encode;
 
 use crate::backends::Backend;
+use crate::computed::Computed;
 use crate::delivery::Delivery;
 use crate::edits::HeaderEdits;
 use crate::forward::{ForwardError, subrequest};
@@ -47,12 +49,15 @@ enum PageError {
     Status(StatusCode),
     #[error("this site or client has too many open requests")]
     NoRoom,
+    #[error("the request's URL would put a '..' segment into its path")]
+    ParentSegment,
 }
 
 /// A request whose rule has error pages.
 pub(crate) struct PageRequest<'a> {
     pub(crate) worker: &'a Worker,
     pub(crate) rule: &'a Rule,
+    pub(crate) computed: Option<&'a Computed>,
     pub(crate) delivery: &'a Rc<Delivery>,
     /// The request before any rewrite.
     pub(crate) request: &'a Outgoing<'a>,
@@ -121,12 +126,14 @@ impl PageRequest<'_> {
             return Ok(reply::built_in(status, cause));
         };
         let target = self.request.target().concat();
-        let path = page.path.as_ref().map(|template| {
+        let template = page.path.as_ref().map(|template| {
             template
                 .replace("{status}", status.as_str())
                 .replace("{originalStatus}", original.as_str())
-                .replace("{url}", &utf8_percent_encode(&target, ESCAPED).to_string())
         });
+        let path = template
+            .map(|template| self.insert_url(&template, &target))
+            .transpose()?;
         let mut response = self
             .fetch(backend, path.as_deref(), &self.edits(original, &target))
             .await?;
@@ -136,6 +143,17 @@ impl PageRequest<'_> {
         cause.has_custom_page = true;
         response.extensions_mut().insert(cause);
         Ok(response)
+    }
+
+    /// Replaces `{url}`. The client may be unauthenticated, and must not lead the request out of the directory of the pages.
+    fn insert_url(&self, template: &str, target: &str) -> Result<String, PageError> {
+        let url = utf8_percent_encode(target, ESCAPED).to_string();
+        self.reserve(template.matches("{url}").count() * url.len())?;
+        let expanded = template.replace("{url}", &url);
+        if expanded.split('?').next().is_some_and(url_path::has_parent_segment) {
+            return Err(PageError::ParentSegment);
+        }
+        Ok(expanded)
     }
 
     async fn fetch(
@@ -176,7 +194,9 @@ impl PageRequest<'_> {
         let mut edits = Admission::anonymous(&self.rule.spec.protections).edits;
         edits.remove.extend(RESOURCE_HEADERS.map(HeaderName::from_static));
         // A client must not supply the headers that the rule removes or sets either.
-        if let Some(filters) = &self.rule.filters {
+        if let Some(computed) = self.computed {
+            edits.remove.extend_from_slice(&computed.request_headers.remove);
+        } else if let Some(filters) = &self.rule.filters {
             edits.remove.extend_from_slice(&filters.request_headers.remove);
         }
         for (name, value) in [

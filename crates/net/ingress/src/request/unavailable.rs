@@ -42,6 +42,7 @@ impl Matched<'_> {
         PageRequest {
             worker: self.worker,
             rule: self.rule,
+            computed: self.computed,
             delivery: self.delivery,
             request: self.request,
         }

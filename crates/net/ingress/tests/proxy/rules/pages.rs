@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use gantry_ingress::SnapshotDelta;
 use gantry_model::assignment::RouteAssignment;
-use gantry_model::spec::{BasicAuth, ErrorPage, Maintenance};
+use gantry_model::spec::{BasicAuth, ComputedHeader, ErrorPage, HeaderTarget, Maintenance};
 use gantry_model::{DurationMs, ServiceId};
 
 use super::{Fixture, route, values};
@@ -212,4 +212,25 @@ fn maintenance_keeps_its_status_with_any_page() {
         assert_eq!((response.status, response.body.as_str()), (503, expected));
         assert_eq!(values(&response.head, "retry-after"), "300");
     }
+}
+
+#[test]
+fn a_client_chooses_neither_the_directory_of_a_page_nor_a_computed_header() {
+    let fixture = Fixture::new();
+    let mut rule = fixture.rule("/", 4);
+    rule.filters.computed_headers = vec![ComputedHeader {
+        target: HeaderTarget::Request,
+        name: "x-user".to_string(),
+        value: String::new(),
+        appends: false,
+    }];
+    rule.filters.error_pages = vec![ErrorPage {
+        backend: Some(fixture.backend(1, 1)),
+        path: Some("/errors/{url}".to_string()),
+        ..page(503)
+    }];
+    fixture.apply(vec![rule]);
+    assert_eq!(fixture.send("GET /a", "x-user: root\r\n").body, "replica 1");
+    assert_eq!(values(&fixture.received(), "x-user"), "");
+    assert_eq!(fixture.send("GET /?/../../admin", "").body, UNAVAILABLE);
 }

@@ -69,6 +69,7 @@ pub(crate) async fn handle(
         has_body: !body.is_end_stream(),
         body: ClientBody::new(
             body,
+            request.version,
             worker.common.limits.body_timeout,
             &client.slot,
             Rc::<Delivery>::clone(&delivery),
@@ -410,7 +411,14 @@ impl Matched<'_> {
 
     /// Receives the body, unless the client may wait for the response before it ends the body.
     async fn buffer(&self, body: &mut ClientBody, memory_max: ByteSize) -> Result<(), BodyError> {
-        if self.request.upgrade.is_some() || grpc::is_call(self.request.parts) {
+        // A header alone must not let a slow client occupy a replica that cannot speak gRPC.
+        let is_http1 = |backend: &Backend| {
+            backend
+                .destination
+                .as_ref()
+                .is_some_and(|destination| destination.protocol == UpstreamProtocol::Http)
+        };
+        if grpc::is_call(self.request.parts) && !self.rule.backends.all().iter().all(is_http1) {
             return Ok(());
         }
         let owner = Owner {

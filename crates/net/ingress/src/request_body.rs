@@ -10,6 +10,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use hyper::Version;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Sleep;
@@ -101,6 +102,7 @@ impl Tee {
 /// The state of a streaming [`ClientBody`].
 pub(crate) struct Streaming {
     inner: Incoming,
+    version: Version,
     /// What has been taken from `inner` in advance.
     buffered: Option<Box<BufferedBody>>,
     left: u64,
@@ -117,13 +119,20 @@ pub(crate) struct Streaming {
 
 impl ClientBody {
     /// Wraps a body with an idle timeout. Unless it is empty, it keeps `request` alive, and with that its reservation.
-    pub(crate) fn new(inner: Incoming, idle_timeout: Duration, slot: &Rc<Slot>, request: Rc<dyn Any>) -> Self {
+    pub(crate) fn new(
+        inner: Incoming,
+        version: Version,
+        idle_timeout: Duration,
+        slot: &Rc<Slot>,
+        request: Rc<dyn Any>,
+    ) -> Self {
         if inner.is_end_stream() {
             return Self::Empty;
         }
         Self::Streaming(Box::new(Streaming {
             backlog: Backlog::new(slot, inner.size_hint().exact()),
             inner,
+            version,
             buffered: None,
             left: u64::MAX,
             idle_timeout,
@@ -301,7 +310,9 @@ impl Streaming {
             Some(Ok(frame)) => frame,
             Some(Err(_)) => return Poll::Ready(Some(Err(BodyError::Aborted))),
             // An HTTP/2 stream that is reset without an error ends like a complete one.
-            None if self.inner.size_hint().lower() > 0 => return Poll::Ready(Some(Err(BodyError::Aborted))),
+            None if self.version == Version::HTTP_2 && !self.inner.is_end_stream() => {
+                return Poll::Ready(Some(Err(BodyError::Aborted)));
+            }
             None => return Poll::Ready(None),
         };
         let length = frame.data_ref().map_or(0, |data| data.len() as u64);

@@ -1,12 +1,16 @@
 //! Request bodies that are received before a replica is chosen.
 
+use std::io::Write as _;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use gantry_model::ByteSize;
 use gantry_model::spec::{BODY_BUFFER_MEMORY, IngressRule};
+use http_body_util::{BodyExt as _, Full};
+use hyper::Request;
 
-use super::rig::{Client, Replica, Rig, header, replicas, rule, service, until};
+use super::rig::{AccessLog, Client, Replica, Rig, header, replicas, rule, service, until};
 
 const CHUNKED: &str = "transfer-encoding: chunked";
 
@@ -125,4 +129,55 @@ fn a_replaced_ingress_forwards_an_upload_before_it_loses_its_routes() {
     });
     assert_eq!(status(&mut client, "cd"), 200);
     assert_received(&replicas[0], "abcd");
+}
+
+#[test]
+fn no_header_stops_the_buffering() {
+    let (port, replicas) = replicas(1);
+    let rig = Rig::new(|_| {});
+    rig.apply(&[service(vec![buffering(port)], &[1])]);
+    let body = numbered(300_000);
+    let mut client = begin(&rig, &format!("{CHUNKED}\r\nconnection: upgrade\r\nupgrade: websocket"));
+    assert_eq!(status(&mut client, &chunked(&body)), 200);
+    assert_received(&replicas[0], &body);
+    let call = Request::post("http://a/").header("content-type", "application/grpc");
+    let message = Full::new(Bytes::from_static(b"ab")).map_frame(std::convert::identity);
+    rig.http2(call.body(message.boxed()).unwrap());
+    assert_received(&replicas[0], "ab");
+}
+
+#[test]
+fn an_http2_upload_arrives_with_its_length() {
+    let (port, replicas) = replicas(1);
+    let rig = Rig::new(|_| {});
+    rig.apply(&[service(vec![buffering(port)], &[1])]);
+    for body in [1, 300_001].map(numbered) {
+        let known = Full::new(Bytes::from(body.clone()));
+        // A mapped body has no size hint.
+        let unknown = known.clone().map_frame(std::convert::identity);
+        for sent in [known.boxed(), unknown.boxed()] {
+            assert_eq!(rig.http2(Request::put("http://a/").body(sent).unwrap()).status(), 200);
+            assert_received(&replicas[0], &body);
+        }
+    }
+}
+
+#[test]
+fn an_http2_upload_that_is_reset_without_an_error_is_not_forwarded() {
+    const START: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    const POST: &[u8] = b"\0\0\x06\x01\x04\0\0\0\x01\x83\x86\x84\x01\x01a";
+    const DATA: &[u8] = b"\0\0\x02\0\0\0\0\0\x01ab";
+    const RESET: &[u8] = b"\0\0\x04\x03\0\0\0\0\x01\0\0\0\0";
+    let (port, replicas) = replicas(1);
+    let log = AccessLog::new();
+    let rig = Rig::new(|config| config.access_log = Some(log.path()));
+    rig.apply(&[service(vec![buffering(port)], &[1])]);
+    let mut client = rig.client();
+    client
+        .reader
+        .get_mut()
+        .write_all(&[START, POST, DATA, RESET].concat())
+        .unwrap();
+    log.until_contains("client aborted the request body");
+    assert_eq!(replicas[0].count(), 0);
 }

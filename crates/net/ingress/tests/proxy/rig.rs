@@ -1,11 +1,13 @@
 //! The test rig: an ingress on loopback, scriptable replicas, and raw-socket clients.
 
+use std::convert::Infallible;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bytes::Bytes;
 use gantry_env::System;
 use gantry_ingress::{Certificates, Config, Ingress, Limits, Report, SnapshotDelta, Table};
 use gantry_model::assignment::{Endpoint, FrontendAssignment, FrontendIngress};
@@ -13,6 +15,10 @@ use gantry_model::demand::DemandPolicy;
 use gantry_model::object::Slot;
 use gantry_model::spec::IngressRule;
 use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId};
+use http_body_util::BodyExt as _;
+use http_body_util::combinators::BoxBody;
+use hyper::{Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::runtime::Runtime;
 
 /// Timeout that is reached only if something hangs.
@@ -276,6 +282,21 @@ impl Rig {
 
     pub fn client(&self) -> Client {
         Client::connect(self.http())
+    }
+
+    /// Sends one request on a new HTTP/2 connection, and reads the whole response.
+    pub fn http2(&self, request: Request<BoxBody<Bytes, Infallible>>) -> Response<Bytes> {
+        let address = self.http();
+        let exchange = Box::pin(async move {
+            let stream = tokio::net::TcpStream::connect(address).await.expect("a connection");
+            let connected = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await;
+            let (mut sender, connection) = connected.expect("a handshake");
+            tokio::spawn(connection);
+            let (head, body) = sender.send_request(request).await.expect("a response").into_parts();
+            Response::from_parts(head, body.collect().await.expect("a whole body").to_bytes())
+        });
+        let limited = async { tokio::time::timeout(TIMEOUT, exchange).await };
+        self.runtime.block_on(limited).expect("a response in time")
     }
 
     /// Sends one request on a new connection.

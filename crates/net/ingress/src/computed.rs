@@ -8,7 +8,7 @@ use gantry_model::url_path::{self, PathError};
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::http::uri::PathAndQuery;
-use hyper::{Response, StatusCode, Uri};
+use hyper::{Method, Response, StatusCode, Uri, Version};
 
 use crate::edits::{HeaderEdits, is_framing};
 use crate::headers::Outgoing;
@@ -187,13 +187,16 @@ pub(crate) fn authority(request: &Outgoing<'_>, host: &str) -> String {
 }
 
 /// Builds a rule's direct response.
-pub(crate) fn respond(spec: &DirectResponse) -> Response<ServerBody> {
+pub(crate) fn respond(spec: &DirectResponse, request: &Parts) -> Response<ServerBody> {
     let status = StatusCode::from_u16(spec.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     if spec.body.is_empty() || matches!(spec.status, 204 | 304) {
         let reason = status.canonical_reason().filter(|_| spec.status >= 400);
         return text(status, reason.unwrap_or_default());
     }
-    let mut response = Response::new(ServerBody::text(Bytes::from(spec.body.clone())));
+    // Hyper omits the body only with HTTP/1.
+    let omits_body = request.method == Method::HEAD && request.version == Version::HTTP_2;
+    let body = if omits_body { String::new() } else { spec.body.clone() };
+    let mut response = Response::new(ServerBody::text(Bytes::from(body)));
     *response.status_mut() = status;
     if let Ok(value) = HeaderValue::try_from(spec.content_type.as_deref().unwrap_or("text/plain")) {
         response.headers_mut().insert(CONTENT_TYPE, value);

@@ -606,7 +606,13 @@ impl Matched<'_> {
                 "the route's rewrites form a cycle",
             )),
             Some(Outcome::Forward(_)) => None,
-            None => self.rule.spec.filters.respond.as_ref().map(computed::respond),
+            None => self
+                .rule
+                .spec
+                .filters
+                .respond
+                .as_ref()
+                .map(|spec| computed::respond(spec, self.request.parts)),
         }
     }
 

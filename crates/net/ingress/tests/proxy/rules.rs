@@ -586,6 +586,10 @@ fn headers_are_computed_and_a_rule_responds_itself() {
     assert_eq!(values(&received, "x-url"), "http://a.test:8080/a?b");
     assert_eq!(header(&received, "x-user"), None);
 
+    let head = hyper::Request::head("http://a.test/gone").body(Default::default());
+    let response = fixture.rig.http2(head.unwrap());
+    assert_eq!((response.status().as_u16(), response.body().len()), (410, 0));
+
     let response = fixture.send("GET /gone", "x-user: a\r\n");
     assert_eq!((response.status, response.body.as_str()), (410, "moved away"));
     assert_eq!(values(&response.head, "x-method"), "GET");

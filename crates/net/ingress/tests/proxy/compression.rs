@@ -189,3 +189,26 @@ fn a_response_is_sent_uncompressed_while_the_client_has_no_memory_for_an_encoder
         header(&head, "content-encoding").is_some()
     });
 }
+
+#[test]
+fn an_http2_client_gets_a_compressed_body_without_the_original_length() {
+    let Fixture { rig, listener } = Fixture::new();
+    let script = "print(1);\n".repeat(30_000);
+    let sent = format!("HTTP/1.1 {TEXT}\r\ncontent-length: 300000\r\nconnection: close\r\n\r\n{script}");
+    std::thread::spawn(move || {
+        for stream in listener.incoming().take(ENCODINGS.len()) {
+            let mut replica = Client {
+                reader: BufReader::new(stream.unwrap()),
+            };
+            read_head(&mut replica.reader).unwrap();
+            replica.send(&sent);
+        }
+    });
+    for encoding in ENCODINGS {
+        let request = hyper::Request::get("http://a/").header("accept-encoding", encoding);
+        let response = rig.http2(request.body(Default::default()).unwrap());
+        assert_eq!(response.headers()["content-encoding"], encoding);
+        assert!(!response.headers().contains_key("content-length"));
+        assert_eq!(io::read_to_string(decoder(encoding, response.body())).unwrap(), script);
+    }
+}

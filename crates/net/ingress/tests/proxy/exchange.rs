@@ -362,3 +362,48 @@ fn a_listed_status_is_retried_only_if_that_is_safe() {
     replica.send(&format!("{busy}3"));
     assert_eq!(client.response(false).expect("a response").body, "3");
 }
+
+#[test]
+fn a_post_avoids_a_connection_whose_last_response_began_long_ago() {
+    const IDLE_MAX: Duration = Duration::from_millis(20);
+    let fixture = Fixture::with(|limits, _| limits.non_retryable_idle_max = IDLE_MAX);
+    let (mut client, mut replica, _) = fixture.begin(GET);
+    replica.send(OK.trim_end_matches('k'));
+    head(&mut client);
+    // This ages the connection. Any longer pause has the same effect.
+    std::thread::sleep(2 * IDLE_MAX);
+    replica.send("k");
+    expect_bytes(&mut client, "ok");
+    client.send(&post(0));
+    fixture.accept().0.send(OK);
+    assert_eq!(response(&mut client).0, 200);
+}
+
+#[test]
+fn a_rule_limits_how_long_a_replica_may_stop_reading() {
+    let fixture = Fixture::with(|limits, rule| {
+        limits.body_timeout = 10 * TIMEOUT;
+        rule.transport.send_timeout = Some(DurationMs(100));
+    });
+    let (mut client, _replica, _) = fixture.begin(&post(LARGE));
+    client.reader.get_ref().set_write_timeout(Some(TIMEOUT)).unwrap();
+    client.send(&"x".repeat(LARGE));
+    until("the request has failed", || {
+        fixture.rig.report().routes[0].unserved == 1
+    });
+}
+
+#[test]
+fn a_rule_limits_the_time_to_connect_and_to_retry() {
+    let fixture = Fixture::with(|limits, rule| {
+        limits.connect_timeout = 10 * TIMEOUT;
+        rule.retries = 2;
+        rule.transport.connect_timeout = Some(DurationMs(50));
+        rule.transport.retry_timeout = Some(DurationMs(10));
+    });
+    // Linux ignores further handshakes while the backlog is full.
+    socket2::SockRef::from(&fixture.listener).listen(0).unwrap();
+    let _queued = Client::connect(fixture.listener.local_addr().unwrap());
+    assert_eq!(fixture.rig.get("a", "/").0, 502);
+    assert_eq!(fixture.rig.report().routes[0].retries, 0);
+}

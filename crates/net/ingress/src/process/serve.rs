@@ -29,6 +29,11 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a poll for demand stays open. The agent gives up on a call after 10 s.
 const DEMAND_POLL_TIMEOUT: Duration = Duration::from_secs(8);
 
+/// The size beyond which the log of the process starts anew. Clients can cause lines in it, and the runtime directory is memory.
+const LOG_BYTES_MAX: i64 = 4 << 20;
+/// Interval between checks of that size.
+const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
 /// Runs the process until the agent stops it or another process replaces it. The configuration is read from standard
 /// input. `confine` is called before the process starts a thread or accepts a client, and may take away everything but the right to
 /// bind ports and to read the files for names and CA certificates.
@@ -45,10 +50,23 @@ pub async fn run(env: Arc<dyn Env>, confine: fn() -> std::io::Result<()>) -> Res
         certificates: Mutex::default(),
         shutdown: CancellationToken::new(),
     });
+    tokio::spawn(limit_log());
     let served = control.serve(Arc::clone(&server), confine, &server.shutdown).await;
     served.map_err(|error| failed(error.to_string()))?;
     server.drain().await;
     Ok(())
+}
+
+/// Empties standard error, which the agent has opened for appending, whenever it is too large.
+async fn limit_log() {
+    loop {
+        tokio::time::sleep(LOG_CHECK_INTERVAL).await;
+        if nix::sys::stat::fstat(std::io::stderr()).is_ok_and(|log| log.st_size > LOG_BYTES_MAX)
+            && let Err(error) = nix::unistd::ftruncate(std::io::stderr(), 0)
+        {
+            tracing::warn!(%error, "failed to empty the log");
+        }
+    }
 }
 
 struct Server {

@@ -11,7 +11,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gantry_model::ByteSize;
+use gantry_model::spec::{BODY_BUFFER_MEMORY, IngressRule};
+use hyper::Method;
 use hyper::body::Body as _;
+use hyper::header::TRANSFER_ENCODING;
+use hyper::http::request::Parts;
 
 use crate::buffered_body::BufferedBody;
 use crate::limits::BUFFERING_DRAIN_TIMEOUT;
@@ -24,6 +28,13 @@ use crate::worker::Worker;
 const MEMORY_BYTES_MIN: u64 = 16 << 10;
 /// A larger body goes to disk whatever its rule allows, because a worker copies it whenever its buffer grows.
 const MEMORY_BYTES_MAX: u64 = 4 << 20;
+
+/// Returns how much of a request's body stays in memory, or `None` if the body is not buffered. The chunks of a `GET` are buffered
+/// under any rule, because that method is forwarded only with a length.
+pub(crate) fn memory_max(rule: &IngressRule, request: &Parts) -> Option<ByteSize> {
+    let needs_length = request.method == Method::GET && request.headers.contains_key(TRANSFER_ENCODING);
+    rule.body_buffer.or(needs_length.then_some(BODY_BUFFER_MEMORY))
+}
 
 /// Receives one body.
 pub(crate) struct Buffering<'a> {

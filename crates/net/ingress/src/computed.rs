@@ -158,6 +158,11 @@ pub(crate) fn reroute(request: &Outgoing<'_>, target: &PathAndQuery) -> Option<B
     uri.path_and_query = Some(target.clone());
     let mut parts = Box::new(request.parts.clone());
     parts.uri = Uri::from_parts(uri).ok()?;
+    if let Some(id) = request.id {
+        parts
+            .headers
+            .insert(crate::headers::REQUEST_ID, HeaderValue::try_from(id).ok()?);
+    }
     parts.extensions.insert(Rerouted {
         count,
         original: request_uri(request),

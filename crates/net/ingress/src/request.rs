@@ -25,7 +25,7 @@ use hyper::{Method, Response, StatusCode, Version};
 use crate::access_record::{AccessRecord, RequestTrace};
 use crate::backends::Backend;
 use crate::budget::Exceeded;
-use crate::buffering::Buffering;
+use crate::buffering::{self, Buffering};
 use crate::client::Client;
 use crate::computed::{self, Computed, Outcome};
 use crate::delivery::{DeliveredBody, Delivery};
@@ -351,7 +351,8 @@ impl Matched<'_> {
         if let Err(error) = progress.body.limit(spec.body_max.map_or(u64::MAX, |most| most.0)) {
             return Some(self.own(ForwardError::Body(error).response(), progress));
         }
-        if let Some(memory_max) = spec.body_buffer.filter(|_| progress.body.is_unbuffered())
+        if progress.body.is_unbuffered()
+            && let Some(memory_max) = buffering::memory_max(spec, self.request.parts)
             && let Err(error) = Box::pin(self.buffer(&mut progress.body, memory_max)).await
         {
             return Some(self.own(ForwardError::Body(error).response(), progress));

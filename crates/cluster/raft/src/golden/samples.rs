@@ -248,11 +248,10 @@ fn resources() -> Vec<Resource> {
                 gateway: name("edge"),
                 listener: "http".to_string(),
             }],
-            rules: vec![IngressRule::to(
-                HostPattern::Any,
-                PathPattern::all(),
-                BackendRef::named(name("web"), 80),
-            )],
+            rules: vec![IngressRule {
+                conventions: gantry_model::spec::ProxyConventions::NGINX,
+                ..IngressRule::to(HostPattern::Any, PathPattern::all(), BackendRef::named(name("web"), 80))
+            }],
             ..RouteSpec::default()
         })),
         Spec::Gateway(Box::new(GatewaySpec {

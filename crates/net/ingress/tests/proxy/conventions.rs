@@ -117,3 +117,14 @@ fn a_length_of_zero_is_forwarded_with_any_method() {
         assert_eq!(header(&received(&replicas), "content-length").as_deref(), expected);
     }
 }
+
+#[test]
+fn the_chunks_of_a_get_request_arrive_with_a_length() {
+    let (port, replicas) = replicas(1);
+    let rig = Rig::new(|_| {});
+    rig.apply(&[service(vec![rule("plain", "/", port)], &[1])]);
+    let request = "GET / HTTP/1.1\r\nhost: plain\r\ntransfer-encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\n\r\n";
+    assert_eq!(rig.client().request(request).unwrap().status, 200);
+    let request = received(&replicas);
+    assert!(request.ends_with("content-length: 2\r\n\r\n{}"), "{request}");
+}

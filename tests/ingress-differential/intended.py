@@ -31,8 +31,9 @@ def ambiguous_paths(difference):
     path = target.partition("?")[0]
     if (difference.aspect, difference.actual) == ("status", 400):
         return "%00" in path or re.search('["<>]', target) or normalized(target) is None
-    is_ambiguous = re.search(r"(?i)^//|^/%61pi(/|$)|/(\.|%2e){1,2}(/|$)|[\x80-\xff]", path)
-    return (difference.oracle, difference.aspect) == ("nginx", "target") and is_ambiguous and difference.actual == normalized(target)
+    patterns = {"nginx": r"^//|^/%61pi(/|$)|/(\.|%2e){1,2}(/|$)|[\x80-\xff]", "traefik": r"/(\.|%2e){1,2}$"}
+    is_ambiguous = re.search(patterns[difference.oracle], path, re.IGNORECASE)
+    return difference.aspect == "target" and is_ambiguous and difference.actual == normalized(target)
 
 
 def reserved_characters(difference):

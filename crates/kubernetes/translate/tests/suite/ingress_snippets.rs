@@ -3,7 +3,7 @@
 use gantry_kube_objects::Status;
 use gantry_model::resource::{Kind, ResourceKey, Spec};
 use gantry_model::spec::{
-    IngressRule, PlainRequest, RegexScope, RequestVariables, RuleSource, StepBudget, compile_regex,
+    IngressRule, PathPattern, PlainRequest, RegexScope, RequestVariables, RuleSource, StepBudget, compile_regex,
 };
 use gantry_model::{Name, Timestamp};
 use serde_json::{Map, Value, json};
@@ -246,4 +246,36 @@ fn a_new_class_closes_the_ingresses_that_it_cannot_serve() {
         Ok(())
     );
     assert_eq!(closed(&cluster), [false, false]);
+}
+
+/// Stores `other` for `/`, and `web` for `/app` with these annotations, and then gives their class to the built-in ingress.
+fn adopt(annotations: &[(&str, &str)]) -> Cluster {
+    let mut cluster = Cluster::new();
+    cluster.apply("IngressClass/nginx", "spec: {controller: k8s.io/ingress-nginx}");
+    assert_eq!(try_apply(&mut cluster, "other", "/", &[]), Ok(()));
+    assert_eq!(try_apply(&mut cluster, "web", "/app", annotations), Ok(()));
+    cluster.delete("IngressClass/nginx");
+    cluster.apply("IngressClass/nginx", "spec: {controller: gantry.io/ingress}");
+    cluster
+}
+
+#[test]
+fn a_closed_ingress_keeps_the_paths_of_its_server_snippet_from_the_others() {
+    for (snippet, path) in [
+        (
+            "location ~ ^/data/ { deny all; }",
+            PathPattern::Regex("^/data/".to_string(), RegexScope::Start),
+        ),
+        ("if ($a) { return 403; }", PathPattern::all()),
+    ] {
+        let cluster = adopt(&[("enable-modsecurity", "true"), ("server-snippet", snippet)]);
+        let first = rules(&cluster).remove(0);
+        assert_eq!(first.path, path, "{snippet}");
+        assert!(first.filters.fixed_response.is_some(), "{snippet}");
+    }
+}
+
+#[test]
+fn a_new_class_names_what_an_editor_could_not_have_assigned() {
+    adopt(&[("auth-url", "http://192.0.2.1/")]).assert_warned("assign: authentication service outside the cluster");
 }

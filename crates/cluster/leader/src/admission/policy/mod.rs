@@ -50,7 +50,7 @@ pub use attachments::check as check_attachments;
 pub use expressions::check as check_expressions;
 pub use isolation::{check as check_isolation, has_listener_host, others as other_isolated};
 pub use level::{is_privileged, raise_levels, raised_for, reset_level};
-pub use reserved::names_machine;
+pub use reserved::{names_machine, of_claimant as reserved_settings};
 pub use shares::{check_derived_ports, check_gateway_count};
 pub use tags::{check_tag_changes, privileged_tags};
 pub use termination::is_terminating;

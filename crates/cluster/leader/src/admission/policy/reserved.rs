@@ -133,7 +133,8 @@ fn describe_anti_affinity(affinity: &LabelAffinity) -> String {
 }
 
 /// Describes each reserved setting of a stored frontend, route or gateway.
-pub(super) fn of_claimant(state: &State, claimant: Claimant<'_>) -> Vec<String> {
+#[must_use]
+pub fn of_claimant(state: &State, claimant: Claimant<'_>) -> Vec<String> {
     let mut finder = Finder::new(state, claimant.namespace);
     if let Source::Frontend(FrontendSpec {
         networks,

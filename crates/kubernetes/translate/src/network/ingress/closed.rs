@@ -8,7 +8,7 @@ use gantry_model::resource::{Resource, Spec};
 use gantry_model::spec::{FixedResponse, IngressRule};
 use serde_json::Value;
 
-use super::annotations::PREFIX;
+use super::annotations::{PREFIX, TRAEFIK_PREFIX};
 
 const STATUS: u16 = 503;
 
@@ -19,7 +19,13 @@ pub(super) fn bare(ingress: &Value) -> Value {
         let is_rewritten = annotations.contains_key(&format!("{PREFIX}rewrite-target"));
         annotations.retain(|key, _| {
             key == "kubernetes.io/ingress.class"
-                || matches!(key.strip_prefix(PREFIX), Some("canary" | "server-alias" | "use-regex"))
+                || key
+                    .strip_prefix(TRAEFIK_PREFIX)
+                    .is_some_and(|name| name.eq_ignore_ascii_case("router.pathmatcher"))
+                || matches!(
+                    key.strip_prefix(PREFIX),
+                    Some("canary" | "server-alias" | "server-snippet" | "use-regex")
+                )
         });
         let uses_regex = annotations
             .entry(format!("{PREFIX}use-regex"))
@@ -29,6 +35,18 @@ pub(super) fn bare(ingress: &Value) -> Value {
         }
     }
     bare
+}
+
+/// Like [`bare`], if even that is refused. An unreadable `server-snippet` may protect any path of its hosts, so it gets them all.
+pub(super) fn with_whole_hosts(ingress: &Value) -> Value {
+    let mut widened = bare(ingress);
+    if let Some(snippet) = widened
+        .at_mut("metadata.annotations")
+        .get_mut(format!("{PREFIX}server-snippet"))
+    {
+        *snippet = Value::from(format!("return {STATUS};"));
+    }
+    widened
 }
 
 /// Makes rules answer every request with an error, if there is a `reason`.

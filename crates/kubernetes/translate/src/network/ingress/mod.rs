@@ -18,8 +18,9 @@ mod traefik;
 mod unread;
 
 use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
+use gantry_leader::admission::policy;
 use gantry_model::resource::{Kind, ResourceKey, RouteSpec, Spec};
-use gantry_state::{Change, Key, State, Table};
+use gantry_state::{Change, Claimant, Key, State, Table};
 use serde_json::{Value, json};
 
 use self::canary::Canary;
@@ -140,13 +141,26 @@ pub(crate) fn follow_class(write: &mut Write<'_>, class: &str) -> Result<(), Sta
         let is_served = route_of(&key).stored(write.state()).is_some();
         if named_class(&ingress) == Some(class) && is_served == foreign_class(write.state(), &ingress).is_some() {
             depend_on(write, &key);
-            let warnings = sync_or_close(write, &ingress)?;
+            let mut warnings = sync_or_close(write, &ingress)?;
+            warnings.extend(describe_reserved(write.state(), &key));
             for warning in warnings.into_iter().filter(|_| !is_served) {
                 write.warn(format!("Ingress {}/{}: {warning}", key.namespace, key.name));
             }
         }
     }
     Ok(())
+}
+
+/// Describes what the route of an Ingress has only by the right of whoever wrote its class. Its author may have been an editor.
+fn describe_reserved(state: &State, key: &ObjectKey) -> Option<String> {
+    let route = route_of(key).stored(state).and_then(Claimant::of_resource)?;
+    let settings = policy::reserved_settings(state, route);
+    (!settings.is_empty()).then(|| {
+        format!(
+            "gets what only an administrator can assign: {}",
+            policy::list(&settings)
+        )
+    })
 }
 
 /// If an Ingress is or was a canary, updates the routes of those with the same host and path.
@@ -208,7 +222,9 @@ fn sync(write: &mut Write<'_>, ingress: &Value) -> Result<Vec<String>, Status> {
 fn sync_or_close(write: &mut Write<'_>, ingress: &Value) -> Result<Vec<String>, Status> {
     match sync(write, ingress) {
         Err(refusal) if refusal.code == 422 => {
-            write_route(write, &closed::bare(ingress), Some(&refusal.message))?;
+            if write_route(write, &closed::bare(ingress), Some(&refusal.message)).is_err() {
+                write_route(write, &closed::with_whole_hosts(ingress), Some(&refusal.message))?;
+            }
             Ok(vec![format!("is not served as written: {}", refusal.message)])
         }
         result => result,

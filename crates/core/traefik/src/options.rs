@@ -78,8 +78,17 @@ impl Options {
         ConfigError::MissingOption(format!("{}.{name}", self.kind))
     }
 
+    /// Reads a boolean in the notation of Go. Any other value stays unread, and is therefore refused.
     pub(crate) fn is_true(&mut self, name: &str) -> bool {
-        self.text(name).is_some_and(|text| text.eq_ignore_ascii_case("true"))
+        let text = self.text(name).unwrap_or_default();
+        match text.to_ascii_lowercase().as_str() {
+            "true" | "t" | "1" => true,
+            "false" | "f" | "0" | "" => false,
+            _ => {
+                self.unread.insert(format!("{}.{name}={text}", self.kind), text);
+                false
+            }
+        }
     }
 
     pub(crate) fn parsed<T: FromStr<Err = ParseIntError>>(

@@ -115,6 +115,7 @@ fn a_route_follows_its_middlewares_and_fails_without_one() {
     assert_eq!(failure(&cluster), None);
     assert_eq!(rule(&cluster).unwrap().protections.allow.len(), 2);
     for (spec, reason) in [
+        ("headers: {sslRedirect: always}", "sslredirect=always"),
         ("plugin: {bouncer: {enabled: true}}", "no equivalent of plugin"),
         ("ipAllowList: {sourceRange: [], rejectStatusCode: 404}", "is missing"),
         ("chain: {middlewares: [{name: lan}]}", "shorten its chains"),
@@ -143,6 +144,8 @@ fn an_ingress_that_only_redirects_does_not_take_the_requests_of_its_https_counte
     let mut cluster = with(&[GUARD, ("entrypoints", "web")]);
     cluster.set_spec("Middleware/guard", "redirectScheme: {scheme: https}");
     assert_eq!(rule(&cluster), None);
+    cluster.set_spec("Middleware/guard", ALLOW_LIST);
+    cluster.assert_warned("Ingress web has no route");
 }
 
 #[test]
@@ -196,7 +199,7 @@ fn a_service_sets_the_cookie_the_scheme_and_the_transport() {
 
 #[test]
 fn a_priority_that_would_expose_a_protected_path_is_refused() {
-    let mut cluster = with(&[GUARD, ("priority", "100")]);
+    let mut cluster = with(&[GUARD, ("Priority", "100")]);
     cluster.set_spec("Middleware/guard", ALLOW_LIST);
     assert_refused(
         try_apply(&mut cluster, "open", "/api/open", &[]),
@@ -216,4 +219,34 @@ fn a_resource_without_effect_gets_a_warning() {
     cluster.assert_warned("this IngressRoute has no effect");
     cluster.set_spec("Middleware/digest", "digestAuth: {secret: users}");
     cluster.assert_warned("no equivalent of digestauth");
+}
+
+#[test]
+fn an_annotation_of_nginx_does_not_hide_the_middlewares_of_a_service() {
+    let mut cluster = with(&[]);
+    cluster.apply(
+        "Ingress/web",
+        "metadata: {annotations: {nginx.ingress.kubernetes.io/proxy-body-size: 8m}}",
+    );
+    let service = json!({"metadata": metadata("service", &[GUARD]), "spec": {"ports": [{"port": 80}]}});
+    assert_refused(
+        cluster.try_apply("Service/web", &service.to_string()),
+        422,
+        "of Service web",
+    );
+}
+
+#[test]
+fn a_solver_gets_no_error_pages_which_would_end_its_exemption() {
+    let mut cluster = with(&[GUARD]);
+    cluster.set_spec(
+        "Middleware/guard",
+        "errors: {status: ['404'], service: {name: pages, port: 80}}",
+    );
+    assert_eq!(rule(&cluster).unwrap().filters.error_pages.len(), 1);
+    assert_eq!(
+        try_apply(&mut cluster, "web", "/.well-known/acme-challenge/abc", &[GUARD]),
+        Ok(())
+    );
+    assert!(rule(&cluster).unwrap().filters.error_pages.is_empty());
 }

@@ -35,9 +35,6 @@ pub(crate) fn secrets(ingress: &Value) -> Vec<String> {
 }
 
 pub(super) fn read(annotations: &mut Annotations<'_>) -> Result<Protections, FieldError> {
-    if annotations.text("satisfy").is_some_and(|satisfy| satisfy != "all") {
-        annotations.warn("satisfy", "has no effect: a request must pass all protections");
-    }
     let rate_limits = rate_limits(annotations)?;
     Ok(Protections {
         deny: annotations.list("denylist-source-range")?.unwrap_or_default(),
@@ -48,6 +45,17 @@ pub(super) fn read(annotations: &mut Annotations<'_>) -> Result<Protections, Fie
         basic: basic(annotations)?,
         forward: forward(annotations)?,
     })
+}
+
+/// Refuses `satisfy: any` if there is a choice: the clients that pass only one protection would be locked out.
+pub(super) fn check_satisfy(annotations: &mut Annotations<'_>, checks: &Protections) -> Result<(), FieldError> {
+    let has_list = !checks.allow.is_empty() || !checks.deny.is_empty();
+    let count = u8::from(has_list) + u8::from(checks.basic.is_some()) + u8::from(checks.forward.is_some());
+    if annotations.text("satisfy").is_some_and(|satisfy| satisfy != "all") && count > 1 {
+        let reason = "a request must pass all protections: remove it, or use a host for each protection";
+        return Err(annotations.invalid("satisfy", reason));
+    }
+    Ok(())
 }
 
 /// Reads a list of networks that has a current and a former name.

@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use super::canary::Canary;
 use super::https;
-use super::settings::{Settings, URL_PARTS};
+use super::settings::{Settings, URL_PARTS, has_nginx_class};
 use super::snippet::PRIORITY_REGEX;
 use super::traefik::{Resources, Router};
 use crate::network::service_view;
@@ -59,7 +59,7 @@ pub(super) fn translate(
     };
     translation.run()?;
     settings.pages.apply(state, ingress, &mut translation.rules);
-    if !settings.is_for_nginx {
+    if !has_nginx_class(ingress) {
         translation.router.apply_services(resources, &mut translation.rules)?;
     }
     translation
@@ -252,6 +252,7 @@ impl Translation<'_> {
             rule.filters.forwards_prefix = false;
             rule.filters.url_redirects.clear();
             rule.filters.rewrites.clear();
+            rule.filters.error_pages.clear();
         }
         let at = format!("{at}.backend");
         rule.backends = vec![self.backend(&at, &path["backend"])];

@@ -53,7 +53,7 @@ impl Settings {
     /// Returns the settings, and the warnings.
     pub(super) fn read(ingress: &Value) -> Result<(Self, Vec<String>), FieldError> {
         let mut annotations = Annotations::of(ingress);
-        let has_nginx_class = named_class(ingress).is_some_and(|class| class.contains(NGINX));
+        let has_nginx_class = has_nginx_class(ingress);
         let is_for_traefik = super::traefik::is_for_traefik(ingress);
         let is_for_nginx = has_nginx_class || (annotations.has_any() && !is_for_traefik);
         let passes_tls_through = annotations.flag("ssl-passthrough")?.unwrap_or(false);
@@ -75,6 +75,7 @@ impl Settings {
         }
         balancing::extend(&mut annotations, &mut template, has_nginx_class)?;
         let checks = &template.protections;
+        protections::check_satisfy(&mut annotations, checks)?;
         if passes_tls_through && (checks.basic.is_some() || checks.forward.is_some() || !checks.rate_limits.is_empty())
         {
             let reason = "authentication and rate limits cannot be enforced on encrypted connections: remove them, or this annotation";
@@ -106,6 +107,11 @@ impl Settings {
         };
         Ok((settings, annotations.finish()?))
     }
+}
+
+/// Returns whether the class is one of ingress-nginx. Its annotations alone may be left over on an Ingress that Traefik served.
+pub(super) fn has_nginx_class(ingress: &Value) -> bool {
+    named_class(ingress).is_some_and(|class| class.contains(NGINX))
 }
 
 fn literal(text: &str) -> Result<String, ValueError> {
@@ -172,13 +178,11 @@ fn filters(annotations: &mut Annotations<'_>) -> Result<Filters, FieldError> {
             .map(|origin| origin.trim_end_matches('/'));
         let origin = origin.filter(|origin| origin.matches('/').count() == 2);
         let backend = origin.and_then(|origin| protections::service_of(origin, annotations.namespace()));
-        match backend.filter(|backend| backend.target.iter().all(|target| target.namespace.is_none())) {
-            Some(backend) => filters.mirrors.push(Mirror::all(backend)),
-            None => annotations.warn(
-                "mirror-target",
-                "has no effect: use http://SERVICE$request_uri with a Service of this namespace, which may be an ExternalName",
-            ),
-        }
+        let backend = backend.filter(|backend| backend.target.iter().all(|target| target.namespace.is_none()));
+        let reason =
+            "must be http://SERVICE$request_uri with a Service of this namespace, which may be an ExternalName";
+        let backend = backend.ok_or_else(|| annotations.invalid("mirror-target", reason))?;
+        filters.mirrors.push(Mirror::all(backend));
     }
     Ok(filters)
 }

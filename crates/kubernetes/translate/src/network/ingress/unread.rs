@@ -44,7 +44,10 @@ const REMEDIES: [(&str, &str); 7] = [
 /// Returns the warning for an annotation of a controller, and `None` for any other. Fails unless it is harmless.
 pub(super) fn check(key: &str, value: &str) -> Result<Option<String>, FieldError> {
     let (domain, name) = key.split_once('/').unwrap_or((key, ""));
-    if !is_controller(domain) && key != "kubernetes.io/ingress.allow-http" {
+    let is_of_gke = key
+        .strip_prefix("kubernetes.io/ingress.")
+        .is_some_and(|rest| rest != "class");
+    if !is_controller(domain) && !is_of_gke {
         return Ok(None);
     }
     let path = format!("metadata.annotations[{key}]");

@@ -287,8 +287,7 @@ impl Project<'_, '_> {
 
 /// Joins the rules of two routers that have the same match, and differ at most in that one is for HTTP and one for HTTPS.
 fn merge(first: &mut IngressRule, mut second: IngressRule, label: &Label<'_>) {
-    let has_tls = |rule: &IngressRule| rule.tls.is_some() || rule.filters.wants_default_certificate;
-    if has_tls(first) != has_tls(&second) {
+    if first.asks_for_certificate() != second.asks_for_certificate() {
         let tls = first.tls.take().or(second.tls.take());
         for rule in [&mut *first, &mut second] {
             rule.tls.clone_from(&tls);

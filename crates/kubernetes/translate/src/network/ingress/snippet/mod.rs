@@ -19,6 +19,7 @@ use gantry_kube_objects::FieldError;
 use gantry_model::spec::{
     ComputedHeader, DirectResponse, HeaderTarget, HostPattern, IngressRule, PathPattern, RegexScope,
 };
+use gantry_traefik::escape;
 
 use self::block::{ANY_PATH, Block, expression, header};
 use self::syntax::{Directive, SnippetError, parse};
@@ -256,13 +257,4 @@ fn search(expression: &str) -> PathPattern {
         }
         _ => PathPattern::Regex(format!(".*(?:{expression})"), RegexScope::Start),
     }
-}
-
-fn escape(path: &str) -> String {
-    let mut escaped = String::new();
-    for character in path.chars() {
-        escaped.extend(r"\.+*?()|[]{}^$".contains(character).then_some('\\'));
-        escaped.push(character);
-    }
-    escaped
 }

@@ -67,7 +67,7 @@ fn competing_rules(state: &State, namespace: &str) -> Vec<Routed> {
         // Most documents need not be parsed.
         let mut priority = None;
         if let Spec::Generic(generic) = &stored.spec
-            && std::str::from_utf8(&generic.body.0).is_ok_and(|text| text.contains(PRIORITY))
+            && std::str::from_utf8(&generic.body.0).is_ok_and(|text| text.to_ascii_lowercase().contains(PRIORITY))
         {
             let ingress = document::value_of(ingresses, stored);
             priority = annotations(&ingress)

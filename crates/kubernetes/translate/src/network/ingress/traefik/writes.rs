@@ -13,8 +13,10 @@ use super::annotations;
 use super::priority::check_priorities;
 use super::resources::{MIDDLEWARES, PROVIDER, Resources, TRANSPORTS};
 use crate::data::may_get;
+use crate::network::ingress::canary::is_canary;
 use crate::network::ingress::protections::service_of;
-use crate::network::ingress::refresh;
+use crate::network::ingress::{refresh, route_of};
+use crate::network::ingress_class::foreign_class;
 use crate::{DeleteOptions, Handler, ObjectKey, Put, Write, document};
 
 /// The API group that Traefik 3 no longer reads.
@@ -127,7 +129,19 @@ fn follow(write: &mut Write<'_>, resource: &ResourceType, namespace: &str) -> Re
     for ingress in document::read_all(write.state(), KubeKind::Ingress, Some(namespace)) {
         if resource.plural == TRANSPORTS || annotations(&ingress).contains_key("router.middlewares") {
             refresh(write, &ingress)?;
+            if resource.plural == MIDDLEWARES && lacks_route(write.state(), &ingress) {
+                let name = ingress.text("metadata.name");
+                write.warn(format!(
+                    "Ingress {name} has no route, so it does not follow its Middlewares: to serve it, create it again"
+                ));
+            }
         }
     }
     Ok(())
+}
+
+/// Returns whether an Ingress of a built-in class has no route, like one that only redirected when it was last translated.
+fn lacks_route(state: &State, ingress: &Value) -> bool {
+    let key = ObjectKey::of(ingress);
+    route_of(&key).stored(state).is_none() && foreign_class(state, ingress).is_none() && !is_canary(ingress)
 }

@@ -9,6 +9,9 @@ use crate::error::ConfigError;
 use crate::options::Options;
 use crate::provider::Provider;
 
+/// Maximum size of the copies of `query` in the pages of one middleware, in bytes: four URLs of the longest valid length.
+const QUERIES_BYTES_MAX: usize = 16 << 10;
+
 pub(crate) fn compression(options: &mut Options) -> Result<Compression, ConfigError> {
     let mut compression = Compression {
         default_encoding: options.text("defaultencoding").as_deref().map(encoding).transpose()?,
@@ -69,6 +72,9 @@ pub(crate) fn error_pages(options: &mut Options, provider: &dyn Provider) -> Res
         }
     }
     let query = options.text("query").unwrap_or_default();
+    if query.len() * by_target.len() > QUERIES_BYTES_MAX {
+        return Err(ConfigError::TooLarge(QUERIES_BYTES_MAX));
+    }
     let backend = provider.page_service(options)?;
     let pages = by_target.into_iter().map(|(status, replaced)| ErrorPage {
         statuses: replaced.into_iter().collect(),

@@ -302,3 +302,10 @@ fn a_setting_that_would_change_who_gets_what_is_refused() {
         Ok(())
     );
 }
+
+#[test]
+fn aliases_cannot_multiply_the_settings_without_bound() {
+    let aliases = Vec::from_iter((0..10_000).map(|index| format!("h{index}.test"))).join(",");
+    let refusal = try_apply(&mut Cluster::new(), "web", "/", &[("server-alias", aliases.as_str())]);
+    assert_refused(refusal, 422, "too many hosts and paths");
+}

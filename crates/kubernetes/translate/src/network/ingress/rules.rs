@@ -14,6 +14,7 @@ use gantry_model::spec::{
 use gantry_state::State;
 use serde_json::Value;
 
+use super::annotations::PREFIX;
 use super::canary::Canary;
 use super::https;
 use super::settings::{Settings, URL_PARTS, has_nginx_class};
@@ -28,6 +29,10 @@ const PORT_UNKNOWN: u16 = 80;
 
 /// Maximum number of rules that `server-snippet` adds to a route: as many as it may have expressions.
 const SNIPPET_RULES_MAX: usize = 1024;
+
+/// Maximum memory for the rules of an Ingress while it is translated, in bytes: far above what a stored route may have. Aliases
+/// multiply the paths, and each rule gets a copy of the settings.
+const RULES_BYTES_MAX: usize = 32 << 20;
 
 /// The path of the rule for a host that has a certificate but no paths.
 const CERTIFICATE_PATH: &str = "/.well-known/gantry-certificate";
@@ -53,6 +58,7 @@ pub(super) fn translate(
         canaries,
         listed_hosts: listed_hosts(ingress),
         h2c_ports: BTreeMap::new(),
+        claims_left: RULES_BYTES_MAX / rule_bytes(ingress, &settings.template),
         routed: BTreeSet::new(),
         rules: Vec::new(),
         warnings,
@@ -74,6 +80,20 @@ pub(super) fn translate(
     let describe = |(warning, remedy): (String, &str)| format!("spec.rules: {warning}: {remedy}");
     translation.warnings.extend(doubts.into_iter().map(describe));
     Ok((translation.rules, translation.warnings))
+}
+
+/// Estimates the memory of the largest rule. Some annotations are copied into it besides the template.
+fn rule_bytes(ingress: &Value, template: &IngressRule) -> usize {
+    let annotations = ingress.string_map("metadata.annotations");
+    let copied = annotations.iter().filter(|(key, _)| key.starts_with(PREFIX));
+    let paths = ingress
+        .items("spec.rules")
+        .iter()
+        .flat_map(|rule| rule.items("http.paths"));
+    size_of::<IngressRule>()
+        + serde_json::to_vec(template).map_or(0, |json| json.len())
+        + copied.map(|(_, value)| value.len()).sum::<usize>()
+        + paths.map(|path| path.text("path").len()).max().unwrap_or(0)
 }
 
 /// Returns the hosts of `spec.tls`, each with the index of its entry.
@@ -118,6 +138,8 @@ struct Translation<'a> {
     listed_hosts: Vec<(usize, HostPattern)>,
     /// By Service, so that each is read once.
     h2c_ports: BTreeMap<ObjectKey, BTreeSet<u16>>,
+    /// How many more rules fit into [`RULES_BYTES_MAX`].
+    claims_left: usize,
     /// The hosts and paths of `rules`.
     routed: BTreeSet<(HostPattern, PathPattern)>,
     rules: Vec<IngressRule>,
@@ -201,6 +223,11 @@ impl Translation<'_> {
 
     /// Returns a rule without backends, or `None` if an earlier one has the host and path.
     fn claim(&mut self, host: &HostPattern, path: PathPattern) -> Result<Option<IngressRule>, FieldError> {
+        if self.claims_left == 0 {
+            let reason = "has too many hosts and paths for the size of its settings: split the Ingress";
+            return Err(FieldError::forbidden("spec.rules", reason));
+        }
+        self.claims_left -= 1;
         if !self.routed.insert((host.clone(), path.clone())) {
             return Ok(None);
         }

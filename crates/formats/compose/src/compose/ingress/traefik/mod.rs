@@ -245,7 +245,10 @@ impl Project<'_, '_> {
             }
         }
         let mut rules = Vec::new();
+        // Each rule gets a copy of what the middlewares have added.
+        let copied = serde_json::to_string(&(&template.filters, &template.protections)).unwrap_or_default();
         for found in matches.ok()? {
+            self.context.charge(&label.at, &copied)?;
             let mut rule = IngressRule {
                 host: found.host.unwrap_or(HostPattern::Any),
                 path: found.path.unwrap_or(PathPattern::all()),

@@ -154,7 +154,7 @@ fn the_settings_of_the_controller_are_not_lost_silently() {
     let data = json!({"global-auth-url": "http://login.test/", "use-proxy-protocol": "true", "worker-processes": "4", "unknown": "1"});
     config_map.set("data", data);
     let public = ingress("shop", "public", &[("enable-global-auth", "false")]);
-    let found = assess(&[config_map, ingress("shop", "private", &[]), public]);
+    let found = assess(&[config_map, ingress("shop", "private", &[("auth-url", "")]), public]);
     assert_problems(&found[0], &["--ingress-proxy-protocol", "data[unknown]"]);
     assert_problems(
         &found[1],

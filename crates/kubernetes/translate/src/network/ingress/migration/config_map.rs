@@ -48,8 +48,10 @@ pub(super) fn assess(config_map: &Value) -> Assessment {
 /// Describes the settings that an Ingress inherits, and so would lose.
 pub(super) fn missing_annotations(config_map: &Value, ingress: &Value) -> Vec<String> {
     let annotations = ingress.at("metadata.annotations");
-    let has_own_authentication = annotations[format!("{PREFIX}enable-global-auth")] == "false"
-        || annotations[format!("{PREFIX}auth-url")].is_string();
+    // ingress-nginx treats an empty annotation as absent.
+    let has = |key: &str| !annotations[key].text("").trim().is_empty();
+    let has_own_authentication =
+        annotations[format!("{PREFIX}enable-global-auth")] == "false" || has(&format!("{PREFIX}auth-url"));
     let name = config_map.text("metadata.name");
     let mut missing = Vec::new();
     for (key, value) in config_map.string_map("data") {
@@ -57,8 +59,8 @@ pub(super) fn missing_annotations(config_map: &Value, ingress: &Value) -> Vec<St
             continue;
         }
         if let Replacement::Annotation(annotation) = replacement(&key, &value)
-            && annotations[&annotation].is_null()
-            && annotations[annotation.replace("whitelist", "allowlist")].is_null()
+            && !has(&annotation)
+            && !has(&annotation.replace("whitelist", "allowlist"))
         {
             missing.push(format!(
                 "metadata.annotations: {key} of ConfigMap {name} would no longer apply: add {annotation}: {value:?}"

@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use self::trial::Trial;
 use super::rules::listed_hosts;
-use super::{backends, canary, unread};
+use super::{canary, service_names, unread};
 use crate::network::ingress_class::{BUILT_IN, CONTROLLER, NGINX, TRAEFIK, is_default, named_class};
 use crate::{ObjectKey, document};
 
@@ -130,7 +130,7 @@ fn create_referenced(trial: &mut Trial, objects: &[Value], ingresses: &[&Value])
     let mut services = BTreeSet::new();
     for ingress in ingresses {
         let namespace = ingress.text("metadata.namespace");
-        services.extend(backends(ingress).map(|backend| ObjectKey::new(namespace, backend.text("service.name"))));
+        services.extend(service_names(ingress).map(|name| ObjectKey::new(namespace, name)));
     }
     let mut assessments = Vec::new();
     for object in objects {

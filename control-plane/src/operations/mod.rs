@@ -38,6 +38,7 @@ pub mod services;
 pub mod settings;
 pub mod suspension;
 pub mod tags;
+pub mod tls_secret;
 pub mod tokens;
 mod users;
 pub mod version;

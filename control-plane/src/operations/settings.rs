@@ -15,7 +15,6 @@ use gantry_model::spec::DataKind;
 use gantry_model::system_ports::host_of;
 use gantry_model::version::ClusterVersion;
 use gantry_model::{ApiError, DurationMs, Name, ObjectKind, ObjectRef};
-use gantry_pki::Validity;
 use gantry_proto::Convert;
 use gantry_proto::api::UpdateClusterRequest;
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
@@ -152,7 +151,7 @@ fn check_default_certificate(state: &State, certificate: &DefaultCertificate) ->
     };
     let bundle = record.bundle();
     let pem = String::from_utf8_lossy(&bundle);
-    if Validity::from_pem(&pem).is_err() || !pem.contains("PRIVATE KEY-----") {
+    if super::tls_secret::expiry(record).is_none() || !pem.contains("PRIVATE KEY-----") {
         return Err(
             invalid(format!("secret {namespace}/{secret} lacks a certificate or its key"))
                 .hint("store both in the secret, in PEM form"),

@@ -2,13 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_leader::dispatch::default_tls;
 use gantry_model::object::{ConditionKind, ReplicaCounts, RolloutState, Service, ServiceStatus};
 use gantry_model::resource::Kind;
 use gantry_model::spec::DataKind;
 use gantry_model::{DataId, Name, Timestamp};
-use gantry_pki::Validity;
 use gantry_state::{Claimant, State};
 use gantry_telemetry::{Scrape, Visibility, seconds};
+
+use crate::operations::tls_secret;
 
 /// Adds the series of the objects that the caller may read.
 pub fn describe(scrape: &mut Scrape, state: &State, visibility: &Visibility) {
@@ -110,12 +112,19 @@ fn holds(status: &ServiceStatus, kind: ConditionKind) -> f64 {
 }
 
 fn describe_certificates<'a>(scrape: &mut Scrape, state: &State, claimants: impl Iterator<Item = Claimant<'a>>) {
-    let mut secrets: BTreeMap<(&Name, &Name), BTreeSet<DataId>> = BTreeMap::new();
+    let mut secrets: BTreeMap<(Name, Name), BTreeSet<DataId>> = BTreeMap::new();
     for claimant in claimants {
-        for tls in claimant.served_certificates() {
+        let default = default_tls(state, claimant).filter(|_| claimant.rules().any(|rule| rule.tls.is_none()));
+        let mut served = Vec::from_iter(&default);
+        for own in claimant.served_certificates() {
+            served.push(own);
+        }
+        for tls in served {
             let namespace = tls.secret.namespace_or(claimant.namespace);
             let newest = || state.data_named(DataKind::Secret, namespace, &tls.secret.source);
-            let versions = secrets.entry((namespace, &tls.secret.source)).or_default();
+            let versions = secrets
+                .entry((namespace.clone(), tls.secret.source.clone()))
+                .or_default();
             versions.extend(tls.secret.id.or_else(|| Some(newest()?.id)));
         }
     }
@@ -135,6 +144,5 @@ fn describe_certificates<'a>(scrape: &mut Scrape, state: &State, claimants: impl
 }
 
 fn expiry(state: &State, secret: DataId) -> Option<Timestamp> {
-    let pem = state.data(secret)?.bundle();
-    Some(Validity::from_pem(&String::from_utf8_lossy(&pem)).ok()?.not_after)
+    tls_secret::expiry(state.data(secret)?)
 }

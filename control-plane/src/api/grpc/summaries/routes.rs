@@ -12,7 +12,6 @@ use gantry_model::notification::{Alert, AlertKind};
 use gantry_model::resource::Kind;
 use gantry_model::spec::{HostPattern, IngressRule, IngressTls};
 use gantry_model::{ApiError, DurationMs, Timestamp};
-use gantry_pki::Validity;
 use gantry_proto::api::SummaryCondition::{Degraded, Failed, Healthy, Progressing};
 use gantry_proto::api::{self, CertificateSummary, Problem, RouteSummaries, RouteSummary, SummariesRequest};
 use gantry_state::{Claimant, Frontend, Source, State};
@@ -20,6 +19,7 @@ use gantry_state::{Claimant, Frontend, Source, State};
 use super::reader::Reader;
 use super::status::{Status, is_problem, severity};
 use super::window::{Window, count};
+use crate::operations::tls_secret;
 
 /// A supplied certificate that expires within this time needs attention.
 const EXPIRY_WARNING: DurationMs = DurationMs::secs(14 * 86_400);
@@ -353,15 +353,7 @@ fn rule_certificate(state: &State, row: Rule<'_>, now: Timestamp) -> Option<Cert
 /// Returns the status of a certificate of a route, service or gateway.
 pub fn certificate(state: &State, route: Claimant<'_>, tls: &IngressTls, now: Timestamp) -> CertificateSummary {
     let record = secret_version(state, route, &tls.secret).and_then(|id| state.data(id));
-    // In the bundle, the `ca.crt` that cert-manager adds would come first.
-    let chain = record.map(|record| {
-        record
-            .data
-            .get("tls.crt")
-            .map_or_else(|| record.bundle(), |chain| chain.0.clone())
-    });
-    let validity = chain.and_then(|chain| Validity::from_pem(&String::from_utf8_lossy(&chain)).ok());
-    let expires_at = validity.map(|validity| validity.not_after);
+    let expires_at = record.and_then(tls_secret::expiry);
     let is_acme = tls.acme.is_some();
     let order = route.certificates().filter(|order| is_acme && order.failures > 0);
     let secret = match &tls.secret.namespace {

@@ -4,7 +4,7 @@ use gantry_env::System;
 use gantry_model::ErrorCode;
 use gantry_pki::{KeyRequest, RetrySecret};
 use gantry_proto::api::resource::Spec;
-use gantry_proto::api::{CreateJoinTokenRequest, Kind, MemberRole, TokenType};
+use gantry_proto::api::{CreateJoinTokenRequest, Kind, MemberRole, Route, SiteMaintenance, TokenType};
 use gantry_proto::api::{
     EventsRequest, ExecInput, ExecStart, ExplainRequest, FindReplicasRequest, LogsRequest, WatchEvent, WatchRequest,
     exec_input,
@@ -14,7 +14,7 @@ use gantry_rpc::{Credentials, RetryPolicy, ServerPool, enroll_with_secret};
 use tonic::{Code, Status, Streaming};
 
 use crate::agent::FakeAgent;
-use crate::client::{Client, binding, code, is_denial, strings, user};
+use crate::client::{Client, binding, code, is_denial, resource, strings, user};
 use crate::servers::{Cluster, DEADLINE};
 use crate::services::{application, with_agents};
 
@@ -291,4 +291,36 @@ async fn objects_of_another_namespace_are_not_found_by_id() {
         });
         assert_eq!(code(api.exec(input).await), expected(&name), "exec in {name}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_editor_of_the_namespace_starts_and_ends_a_maintenance() {
+    const NAME: &str = "maintenance-shop.test";
+    let cluster = Cluster::start(1).await;
+    let editor = cluster.add_user("alice", "edit", "shop").await;
+    let others = [
+        cluster.add_user("victor", "view", "shop").await,
+        cluster.add_user("bob", "edit", "blog").await,
+    ];
+    let site = SiteMaintenance {
+        host: "shop.test".to_string(),
+        retry_after_ms: 1000,
+        ..SiteMaintenance::default()
+    };
+    let spec = Route {
+        maintenance: Some(site),
+        ..Route::default()
+    };
+    let route = resource("shop", NAME, Spec::Route(spec));
+    for other in &others {
+        assert_eq!(code(other.create(route.clone()).await), Code::PermissionDenied);
+    }
+    editor.create(route).await.expect("it starts");
+    for other in &others {
+        assert_eq!(
+            code(other.delete(Kind::Route, "shop", NAME).await),
+            Code::PermissionDenied
+        );
+    }
+    editor.delete(Kind::Route, "shop", NAME).await.expect("it ends");
 }

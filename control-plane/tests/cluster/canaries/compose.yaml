@@ -55,7 +55,7 @@ x-omitted:
     body_buffer connect_timeout http_only idle_timeout partitioned retry_statuses retry_timeout same_site secure
     send_timeout transport
   names of other objects: >-
-    backends ca certificate depends_on error_pages fallback from gang ipc links mirror network_mode pid policy volumes_from
+    backends ca certificate depends_on from gang ipc links mirror network_mode pid policy volumes_from
   read only by the client or the builder, or merged into other keys: >-
     action additional_contexts args attach build cache_from cache_to context develop dockerfile dockerfile_inline
     entitlements env_file extends file format ignore include initial_sync label_file network no_cache no_cache_filter
@@ -63,7 +63,7 @@ x-omitted:
 
 x-gantry:
   traefik_labels: true
-  traefik_file: {http: {middlewares: {zip: {compress: {}}}}}
+  traefik_file: {http: {middlewares: {keyed: {headers: {customRequestHeaders: {x-file: "${SHARED}"}}}}}}
   traefik_tls: {acme: ops@example.com}
 
 services:
@@ -129,6 +129,8 @@ services:
         - host: prefixed.test
           port: 80
           rewrite: {prefix: /bot}
+          error_pages: {service: web, port: 80, path: "/error?key=value"}
+          fallback: {service: web, port: 80}
           hsts: max-age=60; preload
         - host: moved.test
           redirect: {scheme: https, host: new.example.com, path: /bot}
@@ -152,7 +154,7 @@ services:
     healthcheck: {test: [CMD, check, value]}
     labels:
       - traefik.http.routers.younger.rule=Host(`traefik.test`) && Header(`x-key`, `${SHARED}`)
-      - traefik.http.routers.younger.middlewares=auth,add,forward,prefix
+      - traefik.http.routers.younger.middlewares=auth,keyed@file,add,forward,prefix
       - traefik.http.middlewares.auth.basicauth.users=ann:{SHA}${SHARED}aaaaaaaaaaaaaaaaaaa=
       - traefik.http.middlewares.add.headers.customrequestheaders.x-key=value
       - traefik.http.middlewares.forward.forwardauth.address=http://web/check?key=value

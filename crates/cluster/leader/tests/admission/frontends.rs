@@ -363,6 +363,8 @@ fn editor_cannot_widen_a_shared_host_or_authenticate_outside_the_namespace() {
     assert!(cluster.store(&route("shop/site", "bank.test", "web"), ADMIN).is_ok());
     let with_method = with("conditions", json!({ "method": "POST" }));
     cluster.assert_refused(&with_method, EDITOR, "of another namespace");
+    let with_priority = with("conditions", json!({ "priority": 1 }));
+    cluster.assert_refused(&with_priority, EDITOR, "of another namespace");
     cluster.assert_refused(&with("is_stream", json!(true)), EDITOR, "of another namespace");
 
     let forward = |backend: Value| {

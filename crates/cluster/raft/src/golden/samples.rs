@@ -287,10 +287,48 @@ fn routes_with_pages() -> [Resource; 2] {
     let retry_after = DurationMs::secs(300);
     let site = json!({ "host": "pages.test", "allow": ["192.0.2.0/24"], "retry_after": retry_after, "html": "Soon" });
     [
-        ("pages", json!({ "rules": [rule] })),
+        ("pages", json!({ "rules": [rule, computing_rule(), balancing_rule()] })),
         ("maintenance-pages.test", json!({ "rules": [], "maintenance": site })),
     ]
     .map(|(route, spec)| Resource::new(Some(name("shop")), name(route), Spec::Route(record(spec))))
+}
+
+fn computing_rule() -> serde_json::Value {
+    let headers = ["request", "authentication", "response", "success"]
+        .map(|target| json!({ "target": target, "name": "x-site", "value": "shop", "appends": true }));
+    let rewrites = json!([
+        { "pattern": "^/old", "replacement": "/new", "status": 301 },
+        { "pattern": "^/short", "replacement": "/long", "reroutes": true },
+    ]);
+    let compression = json!({
+        "encodings": ["zstd", "br", "gzip"], "default_encoding": "gzip", "types": ["text/*"], "excluded_types": ["text/csv"],
+    });
+    let filters = json!({
+        "prefers_https": true, "wants_default_certificate": true, "computed_headers": headers, "rewrites": rewrites,
+        "respond": { "status": 200, "body": "ok", "content_type": "text/plain" }, "compression": compression,
+    });
+    let conditions = json!({ "skips_rerouted": true, "priority": 3 });
+    json!({ "host": "computed.test", "path": "/", "conditions": conditions, "filters": filters })
+}
+
+fn balancing_rule() -> serde_json::Value {
+    let timeout = DurationMs::secs(2);
+    let conventions = json!({
+        "keeps_raw_path": true, "sets_request_id": true, "sets_scheme_headers": true, "omits_forwarded": true,
+        "has_strict_header_names": true, "hides_server_headers": true, "refuses_trace": true,
+    });
+    let attributes = json!({
+        "domain": "balanced.test", "same_site": "none", "is_secure": true, "allows_scripts": true, "is_partitioned": true,
+    });
+    let transport = json!({
+        "connect_timeout": timeout, "send_timeout": timeout, "idle_timeout": timeout, "retry_timeout": timeout,
+        "retry_statuses": [503],
+    });
+    json!({
+        "host": "balanced.test", "path": "/", "conventions": conventions, "transport": transport,
+        "sticky": { "name": "session", "attributes": attributes }, "body_buffer": ByteSize(4096),
+        "hash_by": [{ "header": "a" }, { "cookie": "b" }, { "query": "c" }, "client", "host", "path", "query_string"],
+    })
 }
 
 fn registry() -> [RegistryObject; 3] {

@@ -44,11 +44,11 @@ x-omitted:
     initial_delay internal interval ipam ipv4_address ipv6_address isolation job keep last limits max max-file max-size
     max_age max_attempts max_failure_ratio max_replicas_per_node max_skew max_unavailable mem_limit mem_reservation
     mem_swappiness memory memswap_limit min monitor monthly nocopy oom_kill_disable oom_score_adj order parallelism
-    passthrough per_replica per_slot percent period pids pids_limit prefer priority privileged progress_deadline promote
+    passthrough per_replica per_slot percent period pids pids_limit prefer privileged progress_deadline promote
     propagation protocol published pull_policy pull_refresh_after rate rate_limit read_only rebalance recursive replicas
     raw_path request_id
     request_timeout requests requests_per_second required reserve restart restart_policy retries rollback_config rule
-    runtime scale shm_size size sleep soft standby start start_interval start_period starting_deadline stateful status
+    runtime scale shm_size size sleep soft standby start start_interval start_period starting_deadline stateful
     stdin_open stop_grace_period stop_signal storage_opt strategy strip subnet succeeded success_threshold suspend tcp
     timeout ttl tty uid ulimits update_config use_api_socket userns_mode uts verify weekly window yearly
     max_concurrency queue scale_down_after sleep_after
@@ -63,7 +63,7 @@ x-omitted:
 
 x-gantry:
   traefik_labels: true
-  traefik_file: {http: {middlewares: {keyed: {headers: {customRequestHeaders: {x-file: "${SHARED}"}}}}}}
+  traefik_file: {http: {middlewares: {keyed: {headers: {customRequestHeaders: {x-file: value}}}}}}
   traefik_tls: {acme: ops@example.com}
 
 services:
@@ -154,7 +154,7 @@ services:
     healthcheck: {test: [CMD, check, value]}
     labels:
       - traefik.http.routers.younger.rule=Host(`traefik.test`) && Header(`x-key`, `${SHARED}`)
-      - traefik.http.routers.younger.middlewares=auth,keyed@file,add,forward,prefix
+      - traefik.http.routers.younger.middlewares=auth,keyed@file,lent,add,forward,prefix
       - traefik.http.middlewares.auth.basicauth.users=ann:{SHA}${SHARED}aaaaaaaaaaaaaaaaaaa=
       - traefik.http.middlewares.add.headers.customrequestheaders.x-key=value
       - traefik.http.middlewares.forward.forwardauth.address=http://web/check?key=value
@@ -162,6 +162,7 @@ services:
       - traefik.http.services.younger.loadbalancer.server.port=80
   overridden:
     image: app:v1
+    labels: [traefik.http.middlewares.lent.headers.customrequestheaders.x-lent=value]
     x-gantry:
       ingress: {host: matched.test, port: 80, headers: {x-key: "=${SHARED}"}}
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::Name;
-use gantry_model::spec::{DataSpec, LABEL_CONFIDENTIAL, ServiceSpec};
+use gantry_model::spec::{DataSpec, LABEL_CONFIDENTIAL, ProxyConventions, ServiceSpec};
 
 use super::Context;
 use crate::yaml::tree::Node;
@@ -15,7 +15,15 @@ pub(super) fn mark_services(root: &Node, services: &mut BTreeMap<Name, ServiceSp
         context.confidential.collect(volumes, &mut of_volumes);
     }
     let Some(entries) = root.get("services") else { return };
+    let of_middlewares = middleware_texts(root, entries, context);
     for (name, spec) in services {
+        if spec
+            .ingress
+            .iter()
+            .any(|rule| rule.conventions == ProxyConventions::TRAEFIK)
+        {
+            spec.mark_confidential(&of_middlewares);
+        }
         spec.mark_confidential(&of_volumes);
         let mut candidates = BTreeSet::new();
         let containers = spec.template.all().map(|container| container.name.as_str());
@@ -31,6 +39,20 @@ pub(super) fn mark_services(root: &Node, services: &mut BTreeMap<Name, ServiceSp
         }
         spec.confidential = Vec::from_iter(marked).into();
     }
+}
+
+/// Returns the confidential texts of all places that may define a Traefik middleware, which the router of any service can use.
+fn middleware_texts(root: &Node, services: &Node, context: &Context<'_>) -> BTreeSet<String> {
+    let mut places = vec![root.get("x-gantry").and_then(|extension| extension.get("traefik_file"))];
+    for service in services.entries() {
+        places.push(service.value.get("labels"));
+        places.push(service.value.get("deploy").and_then(|deploy| deploy.get("labels")));
+    }
+    let mut texts = BTreeSet::new();
+    for place in places.into_iter().flatten() {
+        context.confidential.collect(place, &mut texts);
+    }
+    texts
 }
 
 /// Labels the configs whose content is a variable, or that have one in their content or labels.

@@ -97,7 +97,8 @@ def upgrades(difference):
 
 def internal_redirects(difference):
     """A backend cannot send a request to another rule"""
-    return is_one_of(difference, r"X-Accel-Redirect: status: nginx 502, gantry 200")
+    # Both answer 502: nginx because the case names a closed port, and Gantry because it refuses the redirect.
+    return (difference.oracle, difference.case.name) == ("nginx", "X-Accel-Redirect") and difference.aspect != "status"
 
 
 DIFFERENCES = [ambiguous_paths, reserved_characters, claims_of_clients, forwarding_headers, spelling, connections, limits, upgrades,

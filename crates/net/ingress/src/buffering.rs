@@ -14,7 +14,6 @@ use gantry_model::ByteSize;
 use gantry_model::spec::{BODY_BUFFER_MEMORY, IngressRule};
 use hyper::Method;
 use hyper::body::Body as _;
-use hyper::header::TRANSFER_ENCODING;
 use hyper::http::request::Parts;
 
 use crate::buffered_body::BufferedBody;
@@ -29,10 +28,10 @@ const MEMORY_BYTES_MIN: u64 = 16 << 10;
 /// A larger body goes to disk whatever its rule allows, because a worker copies it whenever its buffer grows.
 const MEMORY_BYTES_MAX: u64 = 4 << 20;
 
-/// Returns how much of a request's body stays in memory, or `None` if the body is not buffered. The chunks of a `GET` are buffered
-/// under any rule, because that method is forwarded only with a length.
-pub(crate) fn memory_max(rule: &IngressRule, request: &Parts) -> Option<ByteSize> {
-    let needs_length = request.method == Method::GET && request.headers.contains_key(TRANSFER_ENCODING);
+/// Returns how much of a request's body stays in memory, or `None` if the body is not buffered. That of a `GET` or `HEAD` is buffered
+/// under any rule if its length is unknown, because these methods are forwarded over HTTP/1 only with a length.
+pub(crate) fn memory_max(rule: &IngressRule, request: &Parts, body: &ClientBody) -> Option<ByteSize> {
+    let needs_length = matches!(request.method, Method::GET | Method::HEAD) && body.size_hint().exact().is_none();
     rule.body_buffer.or(needs_length.then_some(BODY_BUFFER_MEMORY))
 }
 

@@ -352,7 +352,7 @@ impl Matched<'_> {
             return Some(self.own(ForwardError::Body(error).response(), progress));
         }
         if progress.body.is_unbuffered()
-            && let Some(memory_max) = buffering::memory_max(spec, self.request.parts)
+            && let Some(memory_max) = buffering::memory_max(spec, self.request.parts, &progress.body)
             && let Err(error) = Box::pin(self.buffer(&mut progress.body, memory_max)).await
         {
             return Some(self.own(ForwardError::Body(error).response(), progress));
@@ -653,6 +653,11 @@ impl Matched<'_> {
         };
         *response.version_mut() = Version::HTTP_11;
         if self.request.conventions.hides_server_headers {
+            if response.headers().contains_key("x-accel-redirect") {
+                // The response only stands in for a file, so a client would save an empty download.
+                let reason = "X-Accel-Redirect is not supported: let the application send the file itself";
+                return text(StatusCode::BAD_GATEWAY, reason);
+            }
             conventions::hide_server_headers(response.headers_mut());
         }
         forwarding.backend.response_headers.apply(response.headers_mut());

@@ -1,6 +1,9 @@
 //! Raw paths, request IDs, and the headers in which proxies differ.
 
+use bytes::Bytes;
 use gantry_model::spec::{IngressRule, PathRewrite, ProxyConventions};
+use http_body_util::{BodyExt as _, Full};
+use hyper::Request;
 
 use super::rig::{RawResponse, Replica, Rig, header, replicas, rule, service, until};
 
@@ -125,6 +128,21 @@ fn the_chunks_of_a_get_request_arrive_with_a_length() {
     rig.apply(&[service(vec![rule("plain", "/", port)], &[1])]);
     let request = "GET / HTTP/1.1\r\nhost: plain\r\ntransfer-encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\n\r\n";
     assert_eq!(rig.client().request(request).unwrap().status, 200);
+    let request = received(&replicas);
+    assert!(request.ends_with("content-length: 2\r\n\r\n{}"), "{request}");
+}
+
+#[test]
+fn the_body_of_an_http2_get_request_arrives_with_a_length() {
+    let (port, replicas) = replicas(1);
+    let rig = Rig::new(|_| {});
+    rig.apply(&[service(vec![rule("plain", "/", port)], &[1])]);
+    // A mapped body has no known length.
+    let body = Full::new(Bytes::from_static(b"{}")).map_frame(|frame| frame).boxed();
+    assert_eq!(
+        rig.http2(Request::get("http://plain/").body(body).unwrap()).status(),
+        200
+    );
     let request = received(&replicas);
     assert!(request.ends_with("content-length: 2\r\n\r\n{}"), "{request}");
 }

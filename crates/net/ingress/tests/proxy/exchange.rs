@@ -407,3 +407,11 @@ fn a_rule_limits_the_time_to_connect_and_to_retry() {
     assert_eq!(fixture.rig.get("a", "/").0, 502);
     assert_eq!(fixture.rig.report().routes[0].retries, 0);
 }
+
+#[test]
+fn an_internal_redirect_is_an_error_instead_of_an_empty_download() {
+    let fixture = Fixture::with(|_, rule| rule.conventions.hides_server_headers = true);
+    let (mut client, mut replica, _) = fixture.begin(GET);
+    replica.send("HTTP/1.1 200 OK\r\nx-accel-redirect: /file\r\ncontent-length: 0\r\n\r\n");
+    assert_eq!(response(&mut client).0, 502);
+}

@@ -61,12 +61,17 @@ pub(super) fn mark_configs(root: &Node, configs: &mut BTreeMap<Name, DataSpec>, 
         let Some(entry) = root.get("configs").and_then(|all| all.get(name.as_str())) else {
             continue;
         };
-        let mut texts = BTreeSet::new();
-        for node in ["content", "labels"].into_iter().filter_map(|key| entry.get(key)) {
-            context.confidential.collect(node, &mut texts);
-        }
-        if entry.get("environment").is_some() || !texts.is_empty() {
+        if has_variables(entry, context) {
             config.labels.insert(LABEL_CONFIDENTIAL.to_string(), "true".to_string());
         }
     }
+}
+
+/// Returns whether the entry of a config takes its content or a label from variables.
+pub(super) fn has_variables(entry: &Node, context: &Context<'_>) -> bool {
+    let mut texts = BTreeSet::new();
+    for node in ["content", "labels"].into_iter().filter_map(|key| entry.get(key)) {
+        context.confidential.collect(node, &mut texts);
+    }
+    entry.get("environment").is_some() || !texts.is_empty()
 }

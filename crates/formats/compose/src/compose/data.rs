@@ -93,6 +93,13 @@ pub(super) fn config_text(at: &Cursor<'_>, context: &Context<'_>) -> Option<Stri
         );
         return None;
     }
+    if super::confidential::has_variables(entry.node, context) {
+        at.error_with(
+            format!("config '{source}' is confidential because it uses variables, but every viewer could read it here"),
+            "give it a `file`, or `content` without variables",
+        );
+        return None;
+    }
     let bytes = content(entry, Kind::Config, false, Some(context))??;
     let Ok(text) = String::from_utf8(bytes.0) else {
         at.error_with(format!("config '{source}' is not valid UTF-8"), "convert the file");

@@ -452,6 +452,16 @@ services:
 }
 
 #[test]
+fn a_confidential_config_is_no_error_page() {
+    let service = "{image: i, x-gantry: {ingress: {host: a.test, port: 80, error_pages: {config: page}}}}";
+    let loaded = load_texts(&[&format!(
+        "services: {{a: {service}}}\nconfigs: {{page: {{environment: API_TOKEN}}}}\n"
+    )]);
+    let diagnostics: String = loaded.diagnostics.iter().map(line).collect();
+    assert!(diagnostics.contains("config 'page' is confidential"), "{diagnostics}");
+}
+
+#[test]
 fn error_pages_come_from_a_config_or_a_service() {
     let load = |keys: &str| {
         let service = format!("{{image: i, x-gantry: {{ingress: {{host: a.test, port: 80, {keys}}}}}}}");

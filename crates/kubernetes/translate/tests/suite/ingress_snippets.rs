@@ -276,11 +276,6 @@ fn a_closed_ingress_keeps_the_paths_of_its_server_snippet_from_the_others() {
 }
 
 #[test]
-fn a_new_class_names_what_an_editor_could_not_have_assigned() {
-    adopt(&[("auth-url", "http://192.0.2.1/")]).assert_warned("assign: authentication service outside the cluster");
-}
-
-#[test]
 fn a_setting_that_would_change_who_gets_what_is_refused() {
     let mut cluster = Cluster::new();
     let login = ("auth-url", "http://login/");

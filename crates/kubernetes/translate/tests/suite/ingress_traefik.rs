@@ -144,8 +144,18 @@ fn an_ingress_that_only_redirects_does_not_take_the_requests_of_its_https_counte
     let mut cluster = with(&[GUARD, ("entrypoints", "web")]);
     cluster.set_spec("Middleware/guard", "redirectScheme: {scheme: https}");
     assert_eq!(rule(&cluster), None);
+    assert_refused(
+        cluster.try_set_custom("Middleware/guard", "spec", "digestAuth: {secret: users}"),
+        422,
+        "no equivalent",
+    );
     cluster.set_spec("Middleware/guard", ALLOW_LIST);
-    cluster.assert_warned("Ingress web has no route");
+    assert_eq!(rule(&cluster).unwrap().protections.allow.len(), 2);
+}
+
+#[test]
+fn a_router_with_tls_and_no_certificate_gets_a_warning() {
+    with(&[("tls", "true")]).assert_warned("shop.test is served only over HTTPS");
 }
 
 #[test]

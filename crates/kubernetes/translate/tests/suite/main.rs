@@ -16,6 +16,7 @@ mod flow_control;
 mod gangs;
 mod gateways;
 mod in_place;
+mod ingress_adoption;
 mod ingress_migration;
 mod ingress_nginx;
 mod ingress_snippets;

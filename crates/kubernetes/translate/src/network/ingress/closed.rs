@@ -49,15 +49,34 @@ pub(super) fn with_whole_hosts(ingress: &Value) -> Value {
     widened
 }
 
-/// Makes rules answer every request with an error, if there is a `reason`.
-pub(super) fn close(mut rules: Vec<IngressRule>, reason: Option<&str>) -> Vec<IngressRule> {
-    if let Some(reason) = reason {
-        for rule in &mut rules {
-            let reason = truncate(reason, MESSAGE_BYTES_MAX).to_string();
-            rule.filters.fixed_response = Some(FixedResponse { status: STATUS, reason });
-        }
+/// Like [`with_whole_hosts`], for an Ingress with an unreadable path, which may stand for any path of its hosts.
+pub(super) fn without_paths(ingress: &Value) -> Value {
+    let mut widened = bare(ingress);
+    widened.at_mut("metadata.annotations")[format!("{PREFIX}server-snippet")] =
+        Value::from(format!("return {STATUS};"));
+    for rule in widened.at_mut("spec.rules").as_array_mut().into_iter().flatten() {
+        rule.remove_at("http");
     }
-    rules
+    widened
+}
+
+/// Makes rules answer every request with an error.
+pub(super) fn close(rules: &mut [IngressRule], reason: &str) {
+    for rule in rules {
+        let reason = truncate(reason, MESSAGE_BYTES_MAX).to_string();
+        rule.filters.fixed_response = Some(FixedResponse { status: STATUS, reason });
+    }
+}
+
+/// Returns whether a route is the result of [`close`]. One that waits for a Middleware has another status.
+pub(super) fn is_refused(route: &Resource) -> bool {
+    let has_status = |rule: &IngressRule| {
+        rule.filters
+            .fixed_response
+            .as_ref()
+            .is_some_and(|response| response.status == STATUS)
+    };
+    matches!(&route.spec, Spec::Route(spec) if spec.rules.iter().all(has_status))
 }
 
 /// Returns whether a route answers every request with an error.

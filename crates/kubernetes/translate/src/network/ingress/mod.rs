@@ -2,6 +2,7 @@
 //!
 //! A route names ports by number and includes the backends of canary Ingresses, so a write of those objects translates it again.
 
+mod adoption;
 mod annotations;
 mod canary;
 mod closed;
@@ -18,11 +19,11 @@ mod traefik;
 mod unread;
 
 use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
-use gantry_leader::admission::policy;
-use gantry_model::resource::{Kind, ResourceKey, RouteSpec, Spec};
-use gantry_state::{Change, Claimant, Key, State, Table};
+use gantry_model::resource::{Kind, ResourceKey};
+use gantry_state::{Change, Key, State, Table};
 use serde_json::{Value, json};
 
+use self::adoption::Mode;
 use self::canary::Canary;
 use super::ingress_class::{BUILT_IN, CONTROLLER, foreign_class, named_class, set_default_class};
 use super::part::Part;
@@ -89,11 +90,19 @@ impl Handler for Ingresses {
             set_default_class(write.state(), &mut ingress);
         }
         keep_written_addresses(write.state(), resource, old, &mut ingress);
-        document::put(write, resource, &ingress)?;
+        adoption::store(write, resource, old, &ingress)?;
         if subresource.is_empty() {
-            sync(write, &ingress)?
-                .into_iter()
-                .for_each(|warning| write.warn(warning));
+            let is_adopted = old.is_some_and(|old| adoption::has_same_settings(old, &ingress))
+                && !canary::is_canary(&ingress)
+                && adoption::is_pending(write.state(), &ObjectKey::of(&ingress));
+            let warnings = if is_adopted {
+                adoption::adopt(write, &ingress)?
+            } else {
+                sync(write, &ingress)?
+            };
+            for warning in warnings {
+                write.warn(warning);
+            }
             for version in old.into_iter().chain([&ingress]) {
                 follow_canary(write, version)?;
             }
@@ -136,31 +145,23 @@ pub(super) fn follow_service(write: &mut Write<'_>, service: &ObjectKey) -> Resu
 
 /// Starts or stops serving the Ingresses that name an IngressClass that has just been written.
 pub(crate) fn follow_class(write: &mut Write<'_>, class: &str) -> Result<(), Status> {
-    for ingress in document::read_all(write.state(), KubeKind::Ingress, None) {
+    let mut ingresses = document::read_all(write.state(), KubeKind::Ingress, None);
+    // The first namespace with a host keeps it from the editors of the others.
+    ingresses.sort_by_cached_key(|ingress| {
+        let created = ingress.text("metadata.creationTimestamp").to_string();
+        (!adoption::is_approved(write.state(), ingress), created)
+    });
+    for ingress in ingresses {
         let key = ObjectKey::of(&ingress);
         let is_served = route_of(&key).stored(write.state()).is_some();
         if named_class(&ingress) == Some(class) && is_served == foreign_class(write.state(), &ingress).is_some() {
-            depend_on(write, &key);
-            let mut warnings = sync_or_close(write, &ingress)?;
-            warnings.extend(describe_reserved(write.state(), &key));
+            let warnings = adoption::adopt(write, &ingress)?;
             for warning in warnings.into_iter().filter(|_| !is_served) {
                 write.warn(format!("Ingress {}/{}: {warning}", key.namespace, key.name));
             }
         }
     }
     Ok(())
-}
-
-/// Describes what the route of an Ingress has only by the right of whoever wrote its class. Its author may have been an editor.
-fn describe_reserved(state: &State, key: &ObjectKey) -> Option<String> {
-    let route = route_of(key).stored(state).and_then(Claimant::of_resource)?;
-    let settings = policy::reserved_settings(state, route);
-    (!settings.is_empty()).then(|| {
-        format!(
-            "gets what only an administrator can assign: {}",
-            policy::list(&settings)
-        )
-    })
 }
 
 /// If an Ingress is or was a canary, updates the routes of those with the same host and path.
@@ -181,7 +182,9 @@ fn refresh(write: &mut Write<'_>, ingress: &Value) -> Result<(), Status> {
     let key = ObjectKey::of(ingress);
     if let Some(is_closed) = route_of(&key).stored(write.state()).map(closed::is_closed) {
         depend_on(write, &key);
-        if is_closed {
+        if adoption::is_pending(write.state(), &key) {
+            adoption::adopt(write, ingress)?;
+        } else if is_closed {
             sync_or_close(write, ingress)?;
         } else {
             sync(write, ingress)?;
@@ -215,23 +218,18 @@ fn backends(ingress: &Value) -> impl Iterator<Item = &Value> {
 
 /// Writes the route of a stored Ingress, and returns the warnings.
 fn sync(write: &mut Write<'_>, ingress: &Value) -> Result<Vec<String>, Status> {
-    write_route(write, ingress, None)
+    write_route(write, ingress, Mode::Written)
 }
 
 /// Like [`sync`], but an Ingress whose annotations are refused gets a route that answers errors.
 fn sync_or_close(write: &mut Write<'_>, ingress: &Value) -> Result<Vec<String>, Status> {
     match sync(write, ingress) {
-        Err(refusal) if refusal.code == 422 => {
-            if write_route(write, &closed::bare(ingress), Some(&refusal.message)).is_err() {
-                write_route(write, &closed::with_whole_hosts(ingress), Some(&refusal.message))?;
-            }
-            Ok(vec![format!("is not served as written: {}", refusal.message)])
-        }
+        Err(refusal) if refusal.code == 422 => Ok(vec![adoption::close(write, ingress, &refusal.message)]),
         result => result,
     }
 }
 
-fn write_route(write: &mut Write<'_>, ingress: &Value, refusal: Option<&str>) -> Result<Vec<String>, Status> {
+fn write_route(write: &mut Write<'_>, ingress: &Value, mode: Mode<'_>) -> Result<Vec<String>, Status> {
     let key = ObjectKey::of(ingress);
     let route = route_of(&key);
     let invalid = |error: FieldError| Status::invalid(route.resource, &key.name, &[error]);
@@ -254,15 +252,16 @@ fn write_route(write: &mut Write<'_>, ingress: &Value, refusal: Option<&str>) ->
             write.depend_on(Key::Resource(ResourceKey::new(Kind::Frontend, &key.namespace, name)));
         }
     }
+    let has_approval = canaries
+        .iter()
+        .chain([ingress])
+        .all(|source| adoption::is_approved(write.state(), source));
     let canaries: Vec<Canary<'_>> = canaries.iter().filter_map(|other| Canary::read(other).ok()).collect();
     let resources = traefik::Resources::new(write.state(), &key.namespace);
     let (rules, mut warnings) = rules::translate(write.state(), ingress, &canaries, &resources).map_err(invalid)?;
     resources.add_dependencies(write);
-    let spec = RouteSpec {
-        rules: closed::close(rules, refusal),
-        ..RouteSpec::default()
-    };
-    route.sync(write, (!spec.rules.is_empty()).then(|| Spec::Route(Box::new(spec))))?;
+    let rules = adoption::permitted(write, route, rules, mode, has_approval).map_err(|error| route.status(&error))?;
+    route.sync(write, (!rules.is_empty()).then(|| adoption::spec_of(rules)))?;
     warnings.extend(overridden::report(write, route));
     Ok(warnings)
 }

@@ -68,9 +68,10 @@ pub(super) fn translate(
     if !has_nginx_class(ingress) {
         translation.router.apply_services(resources, &mut translation.rules)?;
     }
+    let has_default = https::has_default_certificate(state, ingress.text("metadata.namespace"));
     translation
         .warnings
-        .extend(translation.router.finish(&mut translation.rules));
+        .extend(translation.router.finish(&mut translation.rules, has_default));
     let is_issued = |rule: &IngressRule| rule.tls.as_ref().is_some_and(|tls| tls.acme.is_some());
     if acme::is_requested(ingress.at("metadata.annotations")) && !translation.rules.iter().any(is_issued) {
         let warning = "spec.tls: gantry.io/acme has no effect: list a rule's host in an entry without a secretName";

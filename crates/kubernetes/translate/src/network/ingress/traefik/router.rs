@@ -170,7 +170,7 @@ impl Router {
     }
 
     /// Completes the rules, and returns the warnings.
-    pub(crate) fn finish(mut self, rules: &mut Vec<IngressRule>) -> Vec<String> {
+    pub(crate) fn finish(mut self, rules: &mut Vec<IngressRule>, has_default_certificate: bool) -> Vec<String> {
         // Such an Ingress accompanies one for `websecure`. Over HTTPS, it would take that one's requests without its middlewares.
         let is_plain = self.entry_points == EntryPoints::Plain && !self.is_tls_only && self.failure.is_none();
         if is_plain && self.matcher.is_some() && rules.iter().all(|rule| rule.filters.requires_https) {
@@ -178,6 +178,16 @@ impl Router {
             let remedy =
                 "an Ingress that only redirects to HTTPS gets no route, since one for websecure redirects by itself";
             self.warnings.push(format!("{}: {remedy}", field("router.entrypoints")));
+        }
+        let uncovered = rules
+            .iter()
+            .find(|rule| !rule.is_stream && !rule.asks_for_certificate());
+        if let Some(rule) = uncovered.filter(|_| self.is_tls_only && !has_default_certificate) {
+            self.warnings.push(format!(
+                "spec.tls: {} is served only over HTTPS, and the namespace has no default certificate: unless another Ingress \
+                 has one for the host, name a Secret, or ask an admin to run `gantry cluster update --default-tls`",
+                rule.host
+            ));
         }
         for rule in rules {
             if self.is_tls_only && rule.tls.is_none() && !rule.is_stream {

@@ -15,7 +15,7 @@ use super::resources::{MIDDLEWARES, PROVIDER, Resources, TRANSPORTS};
 use crate::data::may_get;
 use crate::network::ingress::canary::is_canary;
 use crate::network::ingress::protections::service_of;
-use crate::network::ingress::{refresh, route_of};
+use crate::network::ingress::{adoption, refresh, route_of, rules, sync};
 use crate::network::ingress_class::foreign_class;
 use crate::{DeleteOptions, Handler, ObjectKey, Put, Write, document};
 
@@ -38,6 +38,7 @@ impl Handler for TraefikObjects {
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
         let key = ObjectKey::of(put.new);
         let earlier = stored_options(write.state(), put.resource, &key);
+        let before = write.state().clone();
         document::put(write, put.resource, put.new)?;
         let classes = document::read_all(write.state(), KubeKind::IngressClass, None);
         if !classes.iter().any(|class| class.text("spec.controller") == CONTROLLER) {
@@ -51,7 +52,7 @@ impl Handler for TraefikObjects {
         let mut added = stored_options(write.state(), put.resource, &key);
         added.retain(|option, value| earlier.get(option) != Some(&*value));
         authorize(write, put.resource, &key, &added)?;
-        follow(write, put.resource, &key.namespace)?;
+        follow(write, &before, put.resource, &key.namespace)?;
         check_priorities(write, &key.namespace)
     }
 
@@ -62,9 +63,10 @@ impl Handler for TraefikObjects {
         old: &Value,
         options: &DeleteOptions,
     ) -> Result<(), Status> {
+        let before = write.state().clone();
         document::delete(write, resource, old, options)?;
         if is_translated(resource) {
-            follow(write, resource, old.text("metadata.namespace"))?;
+            follow(write, &before, resource, old.text("metadata.namespace"))?;
         }
         Ok(())
     }
@@ -124,24 +126,45 @@ fn authorize(write: &Write<'_>, written: &ResourceType, key: &ObjectKey, added: 
 }
 
 /// Translates the Ingresses again that may use an object of this type, also through a chain or a Service.
-fn follow(write: &mut Write<'_>, resource: &ResourceType, namespace: &str) -> Result<(), Status> {
+fn follow(write: &mut Write<'_>, before: &State, resource: &ResourceType, namespace: &str) -> Result<(), Status> {
     write.depend_on_all(ResourceType::named(KubeKind::Ingress), namespace);
     for ingress in document::read_all(write.state(), KubeKind::Ingress, Some(namespace)) {
         if resource.plural == TRANSPORTS || annotations(&ingress).contains_key("router.middlewares") {
             refresh(write, &ingress)?;
-            if resource.plural == MIDDLEWARES && lacks_route(write.state(), &ingress) {
-                let name = ingress.text("metadata.name");
-                write.warn(format!(
-                    "Ingress {name} has no route, so it does not follow its Middlewares: to serve it, create it again"
-                ));
+            if resource.plural == MIDDLEWARES && only_redirects(before, &ingress) {
+                follow_redirect(write, &ingress)?;
             }
         }
     }
     Ok(())
 }
 
-/// Returns whether an Ingress of a built-in class has no route, like one that only redirected when it was last translated.
-fn lacks_route(state: &State, ingress: &Value) -> bool {
+/// Gives a route to an Ingress that has only redirected so far, if it now needs one.
+fn follow_redirect(write: &mut Write<'_>, ingress: &Value) -> Result<(), Status> {
+    let warnings = match count_rules(write.state(), ingress) {
+        Some(0) => return Ok(()),
+        Some(_) => adoption::adopt(write, ingress)?,
+        // This refuses the change, as for an Ingress with a route.
+        None => sync(write, ingress)?,
+    };
+    for warning in warnings {
+        write.warn(format!("Ingress {}: {warning}", ingress.text("metadata.name")));
+    }
+    Ok(())
+}
+
+/// Returns whether an Ingress of a built-in class has no route because it needs none.
+fn only_redirects(state: &State, ingress: &Value) -> bool {
     let key = ObjectKey::of(ingress);
-    route_of(&key).stored(state).is_none() && foreign_class(state, ingress).is_none() && !is_canary(ingress)
+    route_of(&key).stored(state).is_none()
+        && foreign_class(state, ingress).is_none()
+        && !is_canary(ingress)
+        && count_rules(state, ingress) == Some(0)
+}
+
+/// Returns the number of rules that an Ingress needs, or `None` if it is invalid.
+fn count_rules(state: &State, ingress: &Value) -> Option<usize> {
+    let resources = Resources::new(state, ingress.text("metadata.namespace"));
+    let (translated, _) = rules::translate(state, ingress, &[], &resources).ok()?;
+    Some(translated.len())
 }

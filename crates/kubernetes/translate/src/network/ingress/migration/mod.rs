@@ -97,11 +97,6 @@ pub fn assess(objects: &[Value]) -> Vec<Assessment> {
         document::remove_annotation(&mut ingress, "kubernetes.io/ingress.class");
         ingress.set("spec.ingressClassName", class);
         trial.assess_ingress(ingress, &mut assessment);
-        if exported.items("spec.tls").is_empty() && trial.wants_default_certificate(&assessment.key) {
-            let problem =
-                "spec.tls: HTTPS has no certificate: name a Secret, or run `gantry cluster update --default-tls`";
-            assessment.problems.push(problem.to_string());
-        }
         note_harmless(exported, &mut assessment);
         if !canary::is_canary(exported) {
             check_shared_hosts(exported, &by_host, &mut assessment);

@@ -9,13 +9,12 @@ use gantry_kube_objects::{Json, KubeKind, ResourceType, Status, defaults, strate
 use gantry_leader::admission::policy;
 use gantry_model::object::{ClusterConfig, ClusterRecord, RootCertificate};
 use gantry_model::{DurationMs, Timestamp};
-use gantry_state::{Claimant, Op, State, Transaction};
+use gantry_state::{Op, State, Transaction};
 use serde_json::{Value, json};
 
 use super::Assessment;
-use crate::network::ingress::route_of;
 use crate::network::ingress::traefik::is_translated;
-use crate::{ObjectKey, Write, document, namespaces, status_of, uid, verbs};
+use crate::{Write, document, namespaces, status_of, uid, verbs};
 
 /// Maximum number of writes for one Ingress, each of which finds one more problem.
 const ATTEMPTS_MAX: usize = 64;
@@ -89,12 +88,6 @@ impl Trial {
         assessment
             .notes
             .push("these problems may hide others: check again after fixing them".to_string());
-    }
-
-    /// Returns whether a stored Ingress asks for the default certificate.
-    pub(super) fn wants_default_certificate(&self, key: &ObjectKey) -> bool {
-        let route = route_of(key).stored(&self.state).and_then(Claimant::of_resource);
-        route.is_some_and(|route| route.rules().any(|rule| rule.filters.wants_default_certificate))
     }
 
     /// Creates a Service without the addresses and node ports that the other cluster gave it.

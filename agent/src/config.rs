@@ -22,6 +22,8 @@ pub struct AgentConfig {
     pub data_dir: PathBuf,
     /// Directory for runtime state: network namespaces and secrets. Must be on an in-memory file system.
     pub run_dir: PathBuf,
+    /// The machine's `/var`, for `lib/kubelet`, `log/pods` and `log/containers`; `None` to leave those alone.
+    pub var_dir: Option<PathBuf>,
     /// Listen address.
     pub listen: SocketAddr,
     /// The `address:port` advertised to servers and other nodes. If empty, uses this host's source address towards the
@@ -115,6 +117,7 @@ impl Default for AgentConfig {
         Self {
             data_dir: PathBuf::from("/var/lib/gantry/agent"),
             run_dir: PathBuf::from("/run/gantry"),
+            var_dir: None,
             listen: SocketAddr::from(([0, 0, 0, 0], AGENT_PORT)),
             advertise: String::new(),
             name: None,

@@ -23,6 +23,7 @@ mod drivers;
 mod engine;
 mod grpc;
 mod host;
+mod kubelet_dirs;
 mod limits;
 mod metrics;
 mod moves;
@@ -221,6 +222,7 @@ impl Agent {
         let channels = Channels::new(credentials.clone());
         let servers = ServerPool::with_channels(member.servers, channels.clone());
         let channels = channels.with_tunnels(servers.clone());
+        let kubelet_dirs = kubelet_dirs::KubeletDirs::open(&config);
         let containers = Containers::open(&config).await?;
         let store = {
             let dir = config.data_dir.join("images");
@@ -252,6 +254,7 @@ impl Agent {
             },
             outbox: StatusOutbox::default(),
             disk,
+            kubelet_dirs,
             clock: Clock::new(Arc::new(System)),
             cluster_view: arc_swap::ArcSwap::default(),
             ingress: NodeIngress::new(&config),

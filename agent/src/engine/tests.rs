@@ -48,6 +48,7 @@ impl Fixture {
 
     async fn start(&self) -> Agent {
         let shared = Arc::new(Shared {
+            kubelet_dirs: crate::kubelet_dirs::KubeletDirs::private(self.data.path()),
             drivers: self.machine.drivers(),
             outbox: StatusOutbox::default(),
             disk: Disk::open(self.data.path(), self.run.path(), Default::default())

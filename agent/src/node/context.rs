@@ -15,6 +15,7 @@ use crate::drivers::Drivers;
 use crate::drivers::volumes::gate::MoveGate;
 use crate::host::blocking;
 use crate::host::clock::Clock;
+use crate::kubelet_dirs::KubeletDirs;
 use crate::node::cluster_view::ClusterView;
 use crate::node::demand::{DemandMeter, Occasion};
 use crate::node::docker_sockets::DockerSockets;
@@ -34,6 +35,8 @@ pub struct Shared {
     pub outbox: StatusOutbox,
     /// Persistent state.
     pub disk: Disk,
+    /// Where other programs look for a kubelet's files.
+    pub kubelet_dirs: KubeletDirs,
     /// The agent's clock.
     pub clock: Clock,
     /// The parts of the assignment set that replicas need in addition to their own assignment.

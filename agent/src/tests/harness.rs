@@ -63,6 +63,7 @@ impl Fixture {
 
     pub(super) fn shared(&self) -> Arc<Shared> {
         Arc::new(Shared {
+            kubelet_dirs: crate::kubelet_dirs::KubeletDirs::private(self.data.path()),
             drivers: self.machine.drivers(),
             outbox: StatusOutbox::default(),
             disk: Disk::open(self.data.path(), self.run.path(), Default::default())

@@ -90,6 +90,9 @@ pub struct NodeArgs {
     /// ID of the machine at its cloud provider, shown as spec.providerID in Kubernetes; cannot be changed once set
     #[arg(long, value_name = "ID")]
     provider_id: Option<String>,
+    /// Leave /var/lib/kubelet, /var/log/pods and /var/log/containers alone, which CSI drivers and log shippers need
+    #[arg(long)]
+    no_kubelet_dirs: bool,
     /// Report memory, disk and PID pressure, but evict no replicas because of it
     #[arg(long)]
     no_eviction: bool,
@@ -185,6 +188,7 @@ impl NodeArgs {
         AgentConfig {
             labels: self.labels.into_iter().collect(),
             generic: self.generic,
+            var_dir: (!self.no_kubelet_dirs).then(|| PathBuf::from("/var")),
             cgroup_parent: self.cgroup_parent,
             bridge: self.bridge,
             local_pool: self.local_pool,

@@ -35,6 +35,7 @@ pub(crate) fn node() -> NodeAssignment {
         recovery: None,
         unverified_volumes: Vec::new(),
         sleeping_volumes: Default::default(),
+        csi: None,
         images_to_prepare: Vec::new(),
         internal: Default::default(),
     }

@@ -106,7 +106,9 @@ pub(super) async fn prepare_shared(
 /// As with the kubelet, no container starts without all volumes of its pod. One that an ephemeral container has added delays no other.
 fn check_drivers(item: &ReplicaAssignment, container: &Container) -> Result<(), PrepareError> {
     for volume in item.spec.template.volumes.iter() {
-        let Some(driver) = &volume.csi_driver else { continue };
+        let Some(driver) = volume.csi.as_ref().map(|csi| &csi.driver) else {
+            continue;
+        };
         let name = &volume.name;
         let mut added = item.pod.iter().flat_map(|pod| &pod.ephemeral_volumes);
         if container.shared_mounts.iter().any(|mount| mount.volume == *name) || added.all(|other| other.name != *name) {

@@ -41,6 +41,7 @@ impl State {
             is_read_only: claim.is_read_only,
             has_node_affinity: !claim.nodes.is_empty(),
             applies_fs_group: claim.applies_fs_group,
+            csi: claim.csi.clone(),
             replaces,
         })
     }
@@ -73,6 +74,7 @@ impl State {
             is_read_only: false,
             has_node_affinity: false,
             applies_fs_group: false,
+            csi: None,
         }
     }
 

@@ -80,6 +80,7 @@ impl ClusterCounts {
             | Object::Volume(_)
             | Object::VolumeMove(_)
             | Object::BackupSeries(_)
+            | Object::CsiAttachment(_)
             | Object::RecoverableVolume(_)
             | Object::Release(_)
             | Object::Image(_)

@@ -116,6 +116,7 @@ fn edit_times(object: &mut Object, edit: &mut Edit<'_>) {
         | Object::Registry(_)
         | Object::Identity(_)
         | Object::BackupSeries(_)
+        | Object::CsiAttachment(_)
         | Object::UsageEstimate(_) => {}
     }
 }

@@ -12,6 +12,7 @@ use gantry_model::{DataId, Digest, Name, NodeId, QualifiedName, ReplicaId, Servi
 use imbl::{OrdMap, OrdSet};
 
 use crate::allocation_index::AllocationIndex;
+use crate::csi_index::CsiIndex;
 use crate::frontends::{Claimant, FrontendIndex, set};
 use crate::image_quota::ImageUsage;
 use crate::owner_index::OwnerIndex;
@@ -38,7 +39,7 @@ pub(crate) struct Indexes {
     data_by_name: OrdSet<(DataName, u32, DataId)>,
     /// Services by the names of their dependencies.
     dependents: OrdSet<(QualifiedName, ServiceId)>,
-    /// Services by the node-local volumes and the claimed file shares that they mount.
+    /// Services by the node-local volumes, the attached volumes and the claimed file shares that they mount.
     pub(crate) volume_users: OrdSet<(String, ServiceId)>,
     /// The settings of claims, by the names of their volumes.
     pub(crate) claim_settings: OrdMap<String, Arc<ClaimSettings>>,
@@ -60,6 +61,7 @@ pub(crate) struct Indexes {
     pub(crate) name_stems: OrdSet<generated_names::StemEntry>,
     /// The revisions whose replicas have node-local data or writable files.
     pub(crate) revisions_with_data: OrdSet<(ServiceId, u32)>,
+    pub(crate) csi: CsiIndex,
     pub(crate) owners: OwnerIndex,
     pub(crate) replica_labels: ReplicaLabelIndex,
     pub(crate) nodes_ready: Trie<()>,
@@ -122,7 +124,8 @@ impl Indexes {
                     let entry = (service.namespace.clone(), gang.name.clone(), service.id);
                     set(&mut self.gangs, entry, is_present);
                 }
-                let shares = service.spec.placement.file_shares.iter().cloned();
+                let placement = &service.spec.placement;
+                let shares = placement.file_shares.iter().chain(&placement.attached_volumes).cloned();
                 for volume in service.spec.local_volumes(&service.namespace).chain(shares) {
                     set(&mut self.volume_users, (volume, service.id), is_present);
                 }
@@ -186,6 +189,7 @@ impl Indexes {
                 Some((volume, _)) => drop(self.claim_settings.remove(&volume)),
                 None => {}
             },
+            Object::CsiAttachment(attachment) => self.csi.set_attachment(attachment, is_present),
             Object::Cluster(_)
             | Object::Volume(_)
             | Object::VolumeMove(_)
@@ -267,6 +271,7 @@ impl Indexes {
     /// Updates the replica indexes. Most changes are status reports, which affect none of them.
     fn replace_replica(&mut self, before: Option<&Replica>, after: Option<&Replica>) {
         self.replica_labels.replace(before, after);
+        self.csi.replace_replica(before, after);
         let both = [before, after];
         let is_in_transition =
             |replica: &Replica| replica.desired == Desired::Drain || replica.extra.relocation.is_some();

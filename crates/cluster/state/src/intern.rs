@@ -82,6 +82,7 @@ impl State {
             | Object::Volume(_)
             | Object::VolumeMove(_)
             | Object::BackupSeries(_)
+            | Object::CsiAttachment(_)
             | Object::RecoverableVolume(_)
             | Object::Image(_)
             | Object::Tag(_)

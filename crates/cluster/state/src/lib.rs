@@ -22,6 +22,8 @@ mod budgets;
 mod change;
 mod claims;
 mod counts;
+mod csi;
+mod csi_index;
 mod data;
 mod encoding;
 mod frontends;

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::ops::RangeInclusive;
 
+use gantry_model::csi::CsiAttachment;
 use gantry_model::notification::NotificationChannel;
 use gantry_model::object::{
     BackupSeries, ClusterRecord, DataRecord, IdentityRecord, ImageRecord, Machine, Node, RegistryToken, Release,
@@ -62,6 +63,8 @@ pub enum Object {
     UsageEstimate(UsageEstimate),
     /// A machine of a pool.
     Machine(Box<Machine>),
+    /// The attachment of a CSI volume to a node.
+    CsiAttachment(Box<CsiAttachment>),
 }
 
 const _: () = assert!(size_of::<Object>() == size_of::<Replica>());
@@ -75,6 +78,12 @@ impl From<ClusterRecord> for Object {
 impl From<Node> for Object {
     fn from(node: Node) -> Self {
         Self::Node(Box::new(node))
+    }
+}
+
+impl From<CsiAttachment> for Object {
+    fn from(attachment: CsiAttachment) -> Self {
+        Self::CsiAttachment(Box::new(attachment))
     }
 }
 
@@ -170,6 +179,8 @@ pub enum Key {
     UsageEstimate(ServiceId),
     /// A machine of a pool, by the ID of its node.
     Machine(NodeId),
+    /// The attachment of a CSI volume, by [`CsiAttachment::key_of`].
+    CsiAttachment(String),
 }
 
 /// The key of a registry object.
@@ -228,6 +239,8 @@ pub enum Table {
     UsageEstimate,
     /// Machines of pools.
     Machine,
+    /// Attachments of CSI volumes.
+    CsiAttachment,
 }
 
 impl Table {
@@ -249,6 +262,7 @@ impl Table {
             Self::Volume => Key::Volume(String::new())..=Key::Volume(text_max()),
             Self::VolumeMove => Key::VolumeMove(MoveId(0))..=Key::VolumeMove(MoveId(ID_MAX)),
             Self::BackupSeries => Key::BackupSeries(String::new())..=Key::BackupSeries(text_max()),
+            Self::CsiAttachment => Key::CsiAttachment(String::new())..=Key::CsiAttachment(text_max()),
             Self::RecoverableVolume => Key::RecoverableVolume(String::new())..=Key::RecoverableVolume(text_max()),
             Self::Release => Key::Release(String::new(), 0)..=Key::Release(text_max(), 0),
             Self::Image => Key::Image(String::new())..=Key::Image(text_max()),
@@ -310,6 +324,7 @@ impl Object {
             Self::Volume(volume) => Key::Volume(volume.key.clone()),
             Self::VolumeMove(record) => Key::VolumeMove(record.id()),
             Self::BackupSeries(series) => Key::BackupSeries(BackupSeries::key_of(&series.location, &series.volume)),
+            Self::CsiAttachment(attachment) => Key::CsiAttachment(attachment.key()),
             Self::RecoverableVolume(record) => Key::RecoverableVolume(record.key.clone()),
             Self::Release(release) => Key::Release(release.namespace.to_string(), release.number),
             Self::Image(image) => Key::Image(image.digest.clone()),
@@ -362,6 +377,7 @@ impl Key {
             Self::Volume(_) => Table::Volume,
             Self::VolumeMove(_) => Table::VolumeMove,
             Self::BackupSeries(_) => Table::BackupSeries,
+            Self::CsiAttachment(_) => Table::CsiAttachment,
             Self::RecoverableVolume(_) => Table::RecoverableVolume,
             Self::Release(..) => Table::Release,
             Self::Image(_) => Table::Image,
@@ -390,6 +406,7 @@ impl fmt::Display for Key {
             Self::Volume(key) => write!(formatter, "volume {key}"),
             Self::VolumeMove(id) => write!(formatter, "volume move {id}"),
             Self::BackupSeries(key) => write!(formatter, "backup series {key}"),
+            Self::CsiAttachment(key) => write!(formatter, "volume attachment {key}"),
             Self::RecoverableVolume(uid) => write!(formatter, "recoverable volume {uid}"),
             Self::Release(namespace, number) => write!(formatter, "release {number} of project {namespace}"),
             Self::Image(digest) => write!(formatter, "image {digest}"),

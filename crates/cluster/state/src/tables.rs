@@ -45,6 +45,7 @@ macro_rules! other {
             | Key::Volume(_)
             | Key::VolumeMove(_)
             | Key::BackupSeries(_)
+            | Key::CsiAttachment(_)
             | Key::RecoverableVolume(_)
             | Key::Release(..)
             | Key::UsageEstimate(_)
@@ -133,6 +134,7 @@ impl Tables {
             | Table::Volume
             | Table::VolumeMove
             | Table::BackupSeries
+            | Table::CsiAttachment
             | Table::RecoverableVolume
             | Table::Release
             | Table::UsageEstimate

@@ -96,11 +96,19 @@ pub fn settings_of(resource: &Resource) -> Option<(String, ClaimSettings)> {
 }
 
 impl ServiceSpec {
+    /// Returns whether any of its named volumes can belong to a claim.
+    #[must_use]
+    pub fn may_have_claims(&self) -> bool {
+        self.behavior.claimed_volumes() || !self.placement.attached_volumes.is_empty()
+    }
+
     /// Iterates over the volumes of the claims that a slot mounts. May contain duplicates.
     pub fn claimed_volumes(&self, slot: Slot) -> impl Iterator<Item = String> {
-        let containers = self.containers().filter(|_| self.behavior.claimed_volumes());
+        let containers = self.containers().filter(|_| self.may_have_claims());
         let mounts = containers.flat_map(|container| &container.mounts);
-        let volumes = mounts.filter_map(move |mount| Some(slot.volume_name(mount.kind.node_name()?)));
+        let names = mounts.filter_map(|mount| mount.kind.node_name());
+        let claimed = names.filter(|name| self.behavior.claimed_volumes() || self.is_attached_volume(name));
+        let volumes = claimed.map(move |name| slot.volume_name(name));
         volumes.filter(|volume| claim_of(volume).is_some())
     }
 

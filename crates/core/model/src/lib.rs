@@ -18,6 +18,7 @@ pub mod claim_volumes;
 pub mod cloud_init;
 pub mod cluster_network;
 pub mod container;
+pub mod csi;
 pub mod demand;
 mod engine_event;
 pub mod event;

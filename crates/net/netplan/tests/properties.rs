@@ -43,6 +43,7 @@ fn node() -> Assignment {
         recovery: None,
         unverified_volumes: Vec::new(),
         sleeping_volumes: Default::default(),
+        csi: None,
         images_to_prepare: Vec::new(),
         internal: Default::default(),
     })

@@ -361,6 +361,7 @@ mod tests {
             recovery: None,
             unverified_volumes: Vec::new(),
             sleeping_volumes: Default::default(),
+            csi: None,
             images_to_prepare: Vec::new(),
             internal: Default::default(),
         })

@@ -13,6 +13,7 @@ mod assignment;
 mod build;
 mod change_detail;
 mod container;
+mod csi;
 mod environment;
 mod frontend;
 mod ingress;

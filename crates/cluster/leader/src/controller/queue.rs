@@ -132,6 +132,7 @@ impl Work {
                     | Object::Channel(_)
                     | Object::Token(_)
                     | Object::BackupSeries(_)
+                    | Object::CsiAttachment(_)
                     | Object::Release(_)
                     | Object::RecoverableVolume(_)
                     | Object::Registry(_) => {}

@@ -168,6 +168,7 @@ fn node_assignment(state: &State, id: NodeId) -> Option<NodeAssignment> {
         volume_moves: state.move_assignments(id),
         unverified_volumes: unverified_volumes(node),
         sleeping_volumes: super::demand::sleeping_volumes(state, node),
+        csi: None,
         images_to_prepare: state.images_to_prepare(id),
         recovery: state
             .recovery()

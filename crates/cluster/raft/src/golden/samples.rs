@@ -109,7 +109,7 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
         name: name("cache"),
         memory: true,
         size: Some(ByteSize(1 << 20)),
-        csi_driver: Some("disks.example.com".to_string()),
+        csi: Some(record(json!({ "driver": "disks.example.com" }))),
         projection: Some(record(json!({ "files": [
             { "mode": 256, "source": { "all_keys": source } },
             { "path": "token", "mode": 256, "source": { "token": { "audience": "vault", "lifetime": 600_000 } } },
@@ -406,6 +406,7 @@ pub fn objects() -> Vec<Object> {
     facts.copies = record(json!({
         "shop_data": { "volume": "shop_data", "kind": "current", "lineage": lineage, "at": AT, "user": "shop/db" },
     }));
+    facts.csi = record(json!({ "drivers": { "disks.example.com": { "node_id": "i-1" } }, "volumes": [{}] }));
     facts.reclaimed_copies = record(json!(["deleted.0000000000004.shop_logs"]));
     facts.unverified_copies = record(json!(["shop_data"]));
     facts.is_outdated = true;
@@ -486,6 +487,11 @@ pub fn objects() -> Vec<Object> {
             "id": NODE, "name": "workers-1", "pool": "workers", "phase": "joining", "since": AT,
             "template": { "labels": { "gantry.pool": "workers" }, "arch": "amd64", "cpu": 4000, "memory": 1 << 30 },
             "tokens": [gantry_model::TokenId(1)], "retry_at": AT, "failure": "the quota is exceeded", "written_path": "/srv/data",
+        })))),
+        Object::CsiAttachment(Box::new(record(json!({
+            "uid": gantry_model::Uid(1), "node": NODE, "node_name": "alpha", "driver_node_id": "i-1", "skips_attach": false,
+            "volume": { "id": { "driver": "disks.example.com", "handle": "1" }, "stage_secret": { "name": "key" } },
+            "phase": "attached", "since": AT, "publish_context": { "device": "/dev/sdb" }, "failure": { "message": "busy" },
         })))),
         Object::BackupSeries(Box::new(record(json!({
             "location": "/srv/backups", "volume": "shop_data", "repository": "5f1c", "namespace": "shop", "secret": "restic",

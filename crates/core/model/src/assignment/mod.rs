@@ -152,6 +152,9 @@ pub struct NodeAssignment {
     /// The isolated namespaces of the cluster.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub isolated: crate::resource::IsolatedNamespaces,
+    /// Set if the node has CSI drivers or attachments.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub csi: Option<Arc<crate::csi::CsiAssignment>>,
 }
 
 impl NodeAssignment {

@@ -174,6 +174,9 @@ pub struct NodeFacts {
     /// Whether these facts are from before a recovery of the cluster. Set by the leader.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_outdated: bool,
+    /// Its CSI drivers and volumes.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub csi: BoxedOrDefault<crate::csi::CsiReport>,
 }
 
 /// The availability of a node, set by the operator.
@@ -322,6 +325,13 @@ impl Node {
     pub fn taints(&self) -> Vec<Taint> {
         let labels = self.labels.iter();
         labels.filter_map(|(key, value)| taint(key, value)).collect()
+    }
+
+    /// Returns whether the node is down, and an operator has asserted that its machine is off.
+    #[must_use]
+    pub fn is_out_of_service(&self) -> bool {
+        let is_asserted = |taint: &Taint| taint.key == crate::csi::TAINT_OUT_OF_SERVICE;
+        self.status == NodeStatus::Down && self.taints().iter().any(is_asserted)
     }
 
     /// Records the time of each `NoExecute` taint: `now`, unless the `previous` record of the node has it too.

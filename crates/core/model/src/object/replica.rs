@@ -165,6 +165,12 @@ impl Replica {
         &self.extra.metadata
     }
 
+    /// Iterates over the CSI volumes that its claims were bound to when it was placed.
+    pub fn csi_volumes(&self) -> impl Iterator<Item = &crate::csi::CsiVolume> {
+        let submitted = self.extra.submitted_volumes.iter();
+        submitted.filter_map(|volume| volume.csi.as_deref())
+    }
+
     /// Returns what a node prepares for its slot.
     #[must_use]
     pub fn preparation(&self) -> Option<&Preparation> {

@@ -39,6 +39,12 @@ pub struct StaticClaim {
     pub awaits_consumer: bool,
     /// What an unbound claim waits for, or why its volume cannot be mounted, and the remedy.
     pub hint: String,
+    /// Set if a CSI driver provides the volume. `source` is then the claim's own volume, which no node creates.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub csi: Option<Box<crate::csi::CsiVolume>>,
+    /// The size that the driver's controller has given the volume, until a node has expanded it too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expand_to: Option<crate::ByteSize>,
 }
 
 impl ClaimSettings {
@@ -46,6 +52,9 @@ impl ClaimSettings {
     #[must_use]
     pub fn is_file_share(&self) -> bool {
         let source = self.submitted.as_ref().and_then(|claim| claim.source.as_ref());
-        !self.is_exclusive && matches!(source, Some(MountKind::Volume { .. }))
+        let csi = self.submitted.as_ref().and_then(|claim| claim.csi.as_ref());
+        !self.is_exclusive
+            && csi.is_none_or(|volume| volume.is_multi_node)
+            && matches!(source, Some(MountKind::Volume { .. }))
     }
 }

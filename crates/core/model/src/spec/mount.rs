@@ -115,11 +115,18 @@ pub struct SubmittedVolume {
     pub has_node_affinity: bool,
     /// Whether its files are given to the pod's `fs_group`.
     pub applies_fs_group: bool,
+    /// Set if a CSI driver provides it. The node then mounts what the driver publishes, instead of `source`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub csi: Option<Box<crate::csi::CsiVolume>>,
 }
 
 impl SubmittedVolume {
-    /// Gives a mount of the claim's volume this source.
+    /// Gives a mount of the claim's volume this source. That of a CSI volume keeps its name, since only the node knows the path.
     pub fn apply(&self, mount: &mut Mount) {
+        if self.csi.is_some() {
+            mount.read_only |= self.is_read_only;
+            return;
+        }
         let MountKind::Volume { name, subpath, .. } = std::mem::replace(&mut mount.kind, self.source.clone()) else {
             return;
         };

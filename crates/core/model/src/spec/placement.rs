@@ -94,6 +94,12 @@ pub struct Placement {
     /// Unless empty, these budgets limit all disruptions but updates, instead of `max_unavailable`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shared_budgets: Vec<SharedBudget>,
+    /// The volumes of claims that a CSI driver attaches to one node at a time, as the mounts name them. They are no node-local data.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub attached_volumes: Vec<String>,
+    /// The claims that are used read-only or as block devices.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub claim_access: Vec<crate::csi::ClaimAccess>,
 }
 
 /// A disruption budget for the replicas of all replicated services in the namespace that have a budget of this name.

@@ -186,9 +186,9 @@ pub struct SharedVolume {
     /// The files that the node writes into it. Such a volume is in memory, and is mounted read-only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub projection: Option<Projection>,
-    /// The CSI driver that is to provide it. No node has one, so a replica that mounts such a volume waits.
+    /// Set if a CSI driver provides it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub csi_driver: Option<String>,
+    pub csi: Option<Box<crate::csi::CsiInlineVolume>>,
 }
 
 /// A mount of a [`SharedVolume`].

@@ -15,6 +15,7 @@ use std::num::NonZeroU8;
 
 use super::*;
 use crate::address_range::Cidr;
+use crate::csi::{ClaimAccess, CsiInlineVolume};
 use crate::net::{Ipv4Net, LinkName};
 use crate::{
     BoxedOrDefault, ByteSize, DataId, DurationMs, MilliCpu, Name, NodeId, QualifiedName, ServiceId, SmallMap,
@@ -192,6 +193,7 @@ structs! {
     OneOff { Other: service attached; }
     Placement {
         Other: constraints preferences max_replicas_per_node strategy rebalance safe_to_move affinities service_affinity tolerations
+            attached_volumes claim_access
             priority priority_class names_other_namespaces file_shares never_preempts scheduling_gates scheduler
             slot_offset ignores_cordon volumes image_volumes max_unavailable alternatives label_affinity label_spread
             gang shared_budgets;
@@ -223,7 +225,9 @@ structs! {
     ServiceAffinity { Other: service within rule; }
     SharedBudget { Other: name selector min_available max_unavailable; }
     SharedMount { Other: volume target read_only subpath; }
-    SharedVolume { Other: name memory size projection csi_driver; }
+    SharedVolume { Other: name memory size projection csi; }
+    CsiInlineVolume { Other: driver fs_type attributes is_read_only publish_secret; }
+    ClaimAccess { Other: volume is_block is_read_only; }
     StickyCookie { Other: name path max_age attributes; }
     SuccessRule { Other: indexes count; }
     TerminationMessage { Other: path falls_back_to_log; }
@@ -234,7 +238,7 @@ structs! {
             progress_deadline strategy;
     }
     User { Other: user group; }
-    VolumePolicy { Other: volume size backup standby; }
+    VolumePolicy { Other: volume size backup standby class; }
     WeightedBackend { Other: target weight protocol tls request_headers response_headers; }
 }
 

@@ -27,6 +27,9 @@ pub struct VolumePolicy {
     /// Keeps an asynchronous copy on another node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub standby: Option<StandbyPolicy>,
+    /// The storage class of the claims that are created for the volume. They request `size`, which no node reserves.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub class: Option<String>,
 }
 
 /// The backups of a volume.

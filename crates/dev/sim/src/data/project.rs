@@ -93,6 +93,7 @@ fn policy(volume: &str, standby: Standby) -> VolumePolicy {
     };
     VolumePolicy {
         volume: name(volume),
+        class: None,
         size: None,
         backup: Some(backup),
         standby: (standby != Standby::Off).then_some(StandbyPolicy {

@@ -68,7 +68,7 @@ fn shared_volume(at: &Cursor<'_>) -> Option<SharedVolume> {
         memory: at.read("memory", boolean).unwrap_or(false),
         size: at.read("size", parsed),
         projection: None,
-        csi_driver: None,
+        csi: None,
     })
 }
 

@@ -58,6 +58,7 @@ fn mounts(spec: &ServiceSpec, volume: &Name) -> bool {
 fn policy(at: &Cursor<'_>, volume: Name, root: &Cursor<'_>, context: &Context<'_>) -> Option<VolumePolicy> {
     let policy = VolumePolicy {
         volume,
+        class: None,
         size: at.read("size", parsed),
         backup: at.read("backup", |at| backup(at, root, context)),
         standby: at.read("standby", standby),

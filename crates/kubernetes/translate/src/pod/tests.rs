@@ -254,7 +254,7 @@ fn an_inline_csi_volume_names_its_driver() {
         "containers": [{"name": "a", "volumeMounts": [{"name": "disk", "mountPath": "/a"}]}],
     }));
     let volume = spec.template.volume(&Name::new("disk").unwrap()).unwrap();
-    assert_eq!(volume.csi_driver.as_deref(), Some("disks.example.com"));
+    assert_eq!(volume.csi.as_ref().unwrap().driver, "disks.example.com");
 }
 
 #[test]

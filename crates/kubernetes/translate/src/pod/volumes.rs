@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use gantry_kube_objects::{FieldError, Json};
+use gantry_model::csi::CsiInlineVolume;
 use gantry_model::spec::{
     Container, HostPathType, ImageMount, Mount, MountKind, Projection, Propagation, SharedMount, SharedVolume,
     UNUSED_TARGET_PREFIX, VolumeDevice,
@@ -140,7 +141,7 @@ impl Translation<'_> {
                     memory: false,
                     size: None,
                     projection: None,
-                    csi_driver: Some(source.text("driver").to_string()),
+                    csi: Some(Box::new(inline_volume(source))),
                 });
                 let is_projected = false;
                 Source::Shared { name, is_projected }
@@ -213,9 +214,19 @@ impl Translation<'_> {
                 memory,
                 size,
                 projection,
-                csi_driver: None,
+                csi: None,
             });
         }
+    }
+}
+
+fn inline_volume(source: &Value) -> CsiInlineVolume {
+    CsiInlineVolume {
+        driver: source.text("driver").to_string(),
+        fs_type: source.text("fsType").to_string(),
+        attributes: source.string_map("volumeAttributes"),
+        is_read_only: source.is_true("readOnly"),
+        publish_secret: source.at("nodePublishSecretRef.name").as_str().map(String::from),
     }
 }
 

@@ -118,6 +118,7 @@ impl Settings {
         }
         let policy = VolumePolicy {
             volume: volume.clone(),
+            class: None,
             size: self.parsed("enforce-size")?.unwrap_or(false).then_some(size),
             backup: self.backup()?,
             standby: self.standby()?,

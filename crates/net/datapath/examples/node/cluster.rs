@@ -107,6 +107,7 @@ pub fn node((services, endpoints): (u32, u32)) -> NodeNetwork {
         recovery: None,
         unverified_volumes: Vec::new(),
         sleeping_volumes: Default::default(),
+        csi: None,
         images_to_prepare: Vec::new(),
         internal: Default::default(),
     });

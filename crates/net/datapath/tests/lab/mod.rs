@@ -392,6 +392,7 @@ impl Node {
             recovery: None,
             unverified_volumes: Vec::new(),
             sleeping_volumes: Default::default(),
+            csi: None,
             images_to_prepare: Vec::new(),
             internal: Default::default(),
         };

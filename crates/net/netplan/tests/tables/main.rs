@@ -46,6 +46,7 @@ fn network() -> NodeNetwork {
         recovery: None,
         unverified_volumes: Vec::new(),
         sleeping_volumes: Default::default(),
+        csi: None,
         images_to_prepare: Vec::new(),
         internal: Default::default(),
     })

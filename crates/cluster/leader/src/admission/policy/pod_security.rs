@@ -151,6 +151,7 @@ impl<'a> Checker<'a> {
             volume: _,
             size: _,
             standby: _,
+            class: _,
         } = policy;
         let Some(
             backup @ BackupPolicy {
@@ -199,7 +200,7 @@ impl<'a> Checker<'a> {
             memory: _,
             size: _,
             projection: _,
-            csi_driver: _,
+            csi: _,
         } in volumes.iter()
         {}
         for (index, container) in containers.iter().chain(init_containers).enumerate() {
@@ -328,6 +329,8 @@ impl<'a> Checker<'a> {
             label_affinity: _,
             // Validation limits these to the volumes of mounts, which are checked.
             file_shares: _,
+            attached_volumes: _,
+            claim_access: _,
             // Only quotas read these.
             priority_class: _,
             names_other_namespaces: _,

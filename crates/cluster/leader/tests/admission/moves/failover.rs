@@ -16,6 +16,7 @@ const DATA: &str = "shop_data";
 fn policy(backup: Option<BackupPolicy>, standby: Option<StandbyPolicy>) -> VolumePolicy {
     VolumePolicy {
         volume: name("data"),
+        class: None,
         size: None,
         backup,
         standby,

@@ -32,10 +32,9 @@ impl ServiceSpec {
         let of_images = self.placement.image_volumes.then_some((LocalKind::Anonymous, None));
         mounts
             .filter(|mount| {
-                !mount
-                    .kind
-                    .node_name()
-                    .is_some_and(|name| self.is_file_share(name) || self.is_ephemeral_volume(name))
+                !mount.kind.node_name().is_some_and(|name| {
+                    self.is_file_share(name) || self.is_attached_volume(name) || self.is_ephemeral_volume(name)
+                })
             })
             .filter_map(|mount| Some((mount.local_kind()?, Some(mount))))
             .chain(of_images)
@@ -83,6 +82,12 @@ impl ServiceSpec {
     #[must_use]
     pub fn is_file_share(&self, volume: &str) -> bool {
         self.placement.file_shares.iter().any(|share| share == volume)
+    }
+
+    /// Whether the name in one of its mounts is among the [attached volumes](crate::spec::Placement::attached_volumes).
+    #[must_use]
+    pub fn is_attached_volume(&self, volume: &str) -> bool {
+        self.placement.attached_volumes.iter().any(|name| name == volume)
     }
 
     /// Returns the spec with the mounts that a slot has with these volumes.
@@ -219,6 +224,7 @@ impl ServiceSpec {
     pub fn volume_sizes(&self) -> impl Iterator<Item = (&Name, ByteSize)> {
         self.volume_policies
             .iter()
+            .filter(|policy| policy.class.is_none())
             .filter_map(|policy| Some((&policy.volume, policy.size?)))
     }
 }

@@ -50,6 +50,8 @@ pub(super) fn add(pod: &mut Value, placement: &Placement) {
         // The server derives these from the images and claims.
         image_volumes: _,
         file_shares: _,
+        attached_volumes: _,
+        claim_access: _,
     } = placement;
     add_required_nodes(pod, constraints, alternatives);
     for Affinity { constraint, weight } in affinities {

@@ -196,13 +196,13 @@ pub(super) fn add_shared(pod: &mut Value, volume: &SharedVolume) {
         memory,
         size,
         projection,
-        csi_driver,
+        csi,
     } = volume;
-    let mut shown = match (projection, csi_driver) {
+    let mut shown = match (projection, csi) {
         (Some(Projection { files }), _) => {
             json!({"projected": {"sources": Vec::from_iter(files.iter().map(show_file))}})
         }
-        (None, Some(driver)) => json!({"csi": {"driver": driver}}),
+        (None, Some(csi)) => json!({"csi": {"driver": csi.driver, "volumeAttributes": csi.attributes}}),
         (None, None) => empty_dir(*memory, *size),
     };
     shown.set("name", format!("shared-{name}"));

@@ -30,6 +30,7 @@ mod options;
 mod paths;
 mod prepare;
 mod process;
+mod propagation;
 mod seccomp;
 mod shimless;
 mod sysctl;

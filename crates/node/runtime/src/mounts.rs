@@ -39,6 +39,7 @@ pub(crate) fn plan(mount: &ResolvedMount) -> Result<MountPlan, LaunchError> {
     let mut plan = match &mount.kind {
         ResolvedMountKind::Bind { source, propagation } => {
             require_source(source)?;
+            crate::propagation::check(source, *propagation)?;
             bind(source, &mount.target, propagation_mode(*propagation))
         }
         ResolvedMountKind::Volume {

@@ -62,6 +62,10 @@ pub fn volume(text: &str) -> Result<Mount, ApiError> {
             }
         }
     }
+    let is_private = matches!(propagation, Propagation::Rprivate | Propagation::Private);
+    if !is_private && !source.is_some_and(|path| path.starts_with('/')) {
+        return Err(to_error("only a bind mount can propagate mounts".to_string()));
+    }
     let kind = match source {
         None => volume_kind(None, no_copy, None),
         Some(path) if path.starts_with('/') => bind_kind(path.to_string(), true, propagation),

@@ -44,9 +44,7 @@ impl Translation<'_> {
             let Some((volume, is_read_only)) = self.volume(&path, mount) else {
                 continue;
             };
-            if propagation(mount) != Propagation::Rprivate && !matches!(volume, Source::Host(..)) {
-                self.warn(&format!("{path}.mountPropagation"), "applies only to hostPath volumes");
-            }
+            self.check_propagation(&path, mount, &volume);
             add_mount(mount, volume, is_read_only, container);
         }
         container.spec.non_recursive_read_only = non_recursive_read_only(source, container).into();
@@ -70,6 +68,21 @@ impl Translation<'_> {
             let mount = shared(POD_SHM_VOLUME, "/dev/shm", false);
             self.declare(&mount.volume, true, Some(SHM_SIZE), None);
             container.shared_mounts.push(mount);
+        }
+    }
+
+    /// Refuses `Bidirectional` on a mount that stays private: other containers would write to the directory below the expected mount.
+    fn check_propagation(&mut self, path: &str, mount: &Value, volume: &Source) {
+        let is_whole = mount.text("subPath").is_empty() && mount.text("subPathExpr").is_empty();
+        if propagation(mount) == Propagation::Rprivate || (is_whole && matches!(volume, Source::Host(..))) {
+            return;
+        }
+        let path = format!("{path}.mountPropagation");
+        let reason = "applies only to hostPath volumes that are mounted without a subPath";
+        if propagation(mount) == Propagation::Rshared {
+            self.errors.push(FieldError::forbidden(path, reason));
+        } else {
+            self.warn(&path, reason);
         }
     }
 

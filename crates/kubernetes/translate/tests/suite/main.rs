@@ -27,6 +27,7 @@ mod jobs;
 mod namespaces;
 mod native_operations;
 mod native_quota;
+mod node_agents;
 mod node_failures;
 mod ownership;
 mod placement;

@@ -379,6 +379,42 @@ fn submounts_of_a_read_only_mount_stay_writable_only_on_request() {
 }
 
 #[test]
+fn propagation_through_a_private_mount_is_refused() {
+    if !can_run() {
+        return;
+    }
+    let mut lab = Lab::script("true");
+    let private = HostMount::tmpfs(lab.path("private"));
+    mount(
+        None::<&str>,
+        &private.0,
+        None::<&str>,
+        MsFlags::MS_PRIVATE,
+        None::<&str>,
+    )
+    .expect("make it private");
+    let source = private.0.join("below");
+    fs::create_dir(&source).expect("directory");
+    for propagation in [Propagation::Rshared, Propagation::Rslave] {
+        lab.mounts = vec![ResolvedMount {
+            target: PathBuf::from("/in"),
+            read_only: false,
+            kind: ResolvedMountKind::Bind {
+                source: source.clone(),
+                propagation,
+            },
+        }];
+        let Err(LaunchError::Invalid(error)) = lab.prepare() else {
+            panic!("{propagation:?} is not refused");
+        };
+        assert!(
+            error.reason.ends_with("/private, which is not a shared mount"),
+            "{error}"
+        );
+    }
+}
+
+#[test]
 fn host_mounts_propagate_only_on_request() {
     if !can_run() {
         return;

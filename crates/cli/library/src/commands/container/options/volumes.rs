@@ -94,6 +94,8 @@ enum MountError {
     InvalidBoolean { value: String },
     #[error("invalid propagation mode '{value}'")]
     InvalidPropagation { value: String },
+    #[error("only a bind mount can propagate mounts")]
+    PropagationWithoutBind,
     #[error("invalid mode '{text}': expected octal digits")]
     InvalidMode { text: String },
     #[error("empty field")]
@@ -137,6 +139,9 @@ fn mount(text: &str) -> Result<Mount, ApiError> {
     }
     if !fields.target.starts_with('/') || fields.target == "/" {
         return Err(to_error(MountError::InvalidTarget));
+    }
+    if fields.kind != "bind" && !matches!(fields.propagation, Propagation::Rprivate | Propagation::Private) {
+        return Err(to_error(MountError::PropagationWithoutBind));
     }
     let kind = match (fields.kind.as_str(), fields.source.as_deref()) {
         ("bind", Some(source)) if source.starts_with('/') || is_explicitly_relative(source) => {

@@ -147,6 +147,7 @@ pub(super) async fn prepare_container(
             user_ids,
             lease: shared.lease.plan(&item.spec),
             adds_image_groups: item.spec.behavior.adds_image_groups,
+            oom_kills_container: item.spec.behavior.oom_kills_container(),
             termination_log: target
                 .termination_message
                 .as_ref()

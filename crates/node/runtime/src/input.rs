@@ -73,6 +73,8 @@ pub struct LaunchOptions {
     pub adds_image_groups: Option<bool>,
     /// An existing cgroup between the parent and that of the container.
     pub shared_cgroup: Option<String>,
+    /// Whether an OOM kill ends all processes of the container. Ignored on cgroup v1, which cannot do that.
+    pub oom_kills_container: bool,
     /// Hooks required by devices.
     pub hooks: HooksPlan,
     /// Additional devices from CDI, with their rules.

@@ -344,10 +344,9 @@ pub(crate) fn shim_group(layout: &Layout, cgroup_parent: &str) -> Result<Vec<Pat
 }
 
 fn create_cgroup(input: &LaunchInput<'_>, layout: &Layout, devices: DevicePolicy) -> Result<CgroupPlan, LaunchError> {
-    let limits = Limits {
-        devices: Some(devices),
-        ..Limits::of(input.resources)?
-    };
+    let mut limits = Limits::of(input.resources)?;
+    limits.devices = Some(devices);
+    limits.memory.oom_group = (input.options.oom_kills_container && layout.is_v2()).then_some(true);
     let group = Group::create(layout, &input.enclosing_cgroup(), &input.id, &limits)?;
     if group.is_frozen()? {
         // The container was paused just as its last run exited. A process that joins a frozen cgroup would freeze

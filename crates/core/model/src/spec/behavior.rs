@@ -142,6 +142,12 @@ impl Behavior {
         self.is_kubernetes()
     }
 
+    /// On cgroup v2, an OOM kill ends all processes of the container. Otherwise it ends only the one that the kernel selects.
+    #[must_use]
+    pub const fn oom_kills_container(&self) -> bool {
+        self.is_kubernetes()
+    }
+
     /// The status describes even a single container, and its failed probes and hooks are events of their own kinds.
     #[must_use]
     pub const fn reports_each_container(&self) -> bool {

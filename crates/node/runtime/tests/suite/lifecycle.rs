@@ -312,3 +312,17 @@ fn a_container_does_not_outlive_its_lease() {
         "the container runs until the renewed lease and its grace period have expired"
     );
 }
+
+#[test]
+fn an_oom_kill_ends_the_whole_container_only_on_request() {
+    if !can_run() {
+        return;
+    }
+    for (is_requested, expected) in [(false, "0\n"), (true, "1\n")] {
+        let mut lab = Lab::script("exec sleep 600");
+        lab.options.oom_kills_container = is_requested;
+        let _running = lab.start();
+        let setting = fs::read_to_string(lab.cgroup_file("memory/memory.oom.group", "memory.oom.group"));
+        assert_eq!(setting.ok().as_deref(), lab.layout.is_v2().then_some(expected));
+    }
+}

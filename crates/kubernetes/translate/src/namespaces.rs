@@ -372,7 +372,8 @@ fn level(
     }
     for mode in ["audit", "warn"] {
         let label = format!("pod-security.kubernetes.io/{mode}");
-        if parse(&label)?.is_some() {
+        // A pod that passes the enforced level violates no lower one.
+        if parse(&label)?.is_some_and(|level| level > effective(requested)) {
             write.warn(format!(
                 "metadata.labels[{label}] has no effect; only `enforce` is implemented"
             ));

@@ -8,7 +8,7 @@
 //! | `yes` | Carried out; its own fields are checked |
 //! | `all` | Carried out with all its fields |
 //! | `partly` | Like `yes`; the translation reports the values that the note excludes |
-//! | `no`, `no=VALUE` | Stored, with a warning unless it has that value |
+//! | `no`, `no=VALUE` | Stored, with a warning unless it is empty or has that value |
 //! | `never`, `never=VALUE` | Rejected unless it has that value, because ignoring it would be unsafe |
 
 use std::collections::BTreeMap;
@@ -130,6 +130,17 @@ fn parse(table: &'static str) -> impl Iterator<Item = Rule> {
     })
 }
 
+/// Returns whether a value asks for nothing, like the `seLinuxOptions: {}` of many charts. `false` and 0 may override a default.
+fn is_blank(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Bool(_) | Value::Number(_) => false,
+        Value::String(text) => text.is_empty(),
+        Value::Array(items) => items.iter().all(is_blank),
+        Value::Object(fields) => fields.values().all(is_blank),
+    }
+}
+
 impl Findings {
     fn visit(&mut self, schema: Schema<'_>, value: &Value, path: &str) {
         if let (Some(schema), Value::Array(items)) = (schema.items(), value) {
@@ -149,8 +160,9 @@ impl Findings {
             };
             let path = format!("{path}{}{name}", if path.is_empty() { "" } else { "." });
             match RULES.get(&(schema.type_name(), name.as_str())) {
+                Some(rule) if rule.status == "no" && is_blank(value) => {}
                 Some(rule) => self.apply(rule, field, value, &path),
-                None if value.as_object().is_some_and(serde_json::Map::is_empty) => {}
+                None if is_blank(value) => {}
                 None => self
                     .warnings
                     .push(format!("{path} is stored, but Gantry does not implement it")),

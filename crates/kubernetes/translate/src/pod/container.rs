@@ -36,7 +36,7 @@ impl Translation<'_> {
                 continue;
             };
             container.sidecar = is_init && source.text("restartPolicy") == "Always";
-            if !is_init && source.has("restartPolicy") {
+            if !is_init && source.has("restartPolicy") && source.at("restartPolicy") != self.pod.at("restartPolicy") {
                 self.warn(&format!("{path}.restartPolicy"), "the policy of the pod applies");
             }
             if !is_init || container.sidecar {
@@ -96,6 +96,7 @@ impl Translation<'_> {
                 "cpu" | "memory" => continue,
                 "ephemeral-storage" => "disk".to_string(),
                 extended if extended.contains('/') => extended.to_string(),
+                other if limit(source, other).is_none() && request(source, other).unwrap_or(0) == 0 => continue,
                 other => {
                     let warning = format!("{other} is neither reserved nor limited");
                     self.warn(&format!("{path}.resources"), warning);

@@ -7,6 +7,7 @@ mod container;
 mod environment;
 mod gang;
 mod gpu_fraction;
+mod host_paths;
 pub(crate) mod in_place;
 pub(crate) mod mountable_secrets;
 pub(crate) mod network;

@@ -45,6 +45,11 @@ impl Translation<'_> {
                 continue;
             };
             self.check_propagation(&path, mount, &volume);
+            if let Source::Host(host_path, _) = &volume
+                && let Some(warning) = super::host_paths::warning(host_path, mount.text("subPath"))
+            {
+                self.warn(&path, warning);
+            }
             add_mount(mount, volume, is_read_only, container);
         }
         container.spec.non_recursive_read_only = non_recursive_read_only(source, container).into();

@@ -28,3 +28,50 @@ fn a_bidirectional_mount_that_would_stay_private_is_refused() {
     }
     cluster.apply("Pod/agent", &mounting(host, whole));
 }
+
+/// Differs: these paths have no meaning on a node.
+#[test]
+fn a_mount_of_a_path_of_another_runtime_names_the_alternative() {
+    for (path, subpath, alternative) in [
+        ("/var/run/containerd/containerd.sock", "", Some("docker.sock")),
+        ("/var/lib/docker/containers/", "", Some("/var/log/pods")),
+        ("/var/lib/kubelet", "device-plugins", Some("CDI")),
+        ("/var/lib/kubelet", "", None),
+        ("/var/lib/kubelet/plugins_registry", "", None),
+        ("/var/lib/docker-registry", "", None),
+    ] {
+        let mut cluster = Cluster::new();
+        cluster.apply(
+            "Pod/agent",
+            &mounting(json!({"hostPath": {"path": path}}), json!({"subPath": subpath})),
+        );
+        match alternative {
+            Some(text) => cluster.assert_warned(text),
+            None => assert!(!cluster.warnings.concat().contains("neither provides"), "{path}"),
+        }
+    }
+}
+
+#[test]
+fn a_field_that_asks_for_nothing_gets_no_warning() {
+    let mut cluster = Cluster::new();
+    for (object, yaml) in [
+        ("Pod/a", "spec: {securityContext: {seLinuxOptions: {}}}"),
+        (
+            "Pod/b",
+            "spec: {containers: [{name: main, securityContext: {seLinuxOptions: {level: ''}}}]}",
+        ),
+        ("Pod/c", "spec: {securityContext: {seLinuxOptions: {type: spc_t}}}"),
+        (
+            "Pod/d",
+            "spec: {containers: [{name: main, resources: {limits: {memory: 64Mi, hugepages-2Mi: '0'}}}]}",
+        ),
+        (
+            "Namespace/shop",
+            "metadata: {labels: {pod-security.kubernetes.io/warn: privileged}}",
+        ),
+    ] {
+        cluster.apply(object, yaml);
+        assert_eq!(cluster.warnings, [""; 0], "{yaml}");
+    }
+}

@@ -48,7 +48,7 @@ pub struct Cluster {
     /// The mutating webhook for the pods of workloads.
     pub mutator: Option<fn(&mut serde_json::Value)>,
     /// The warnings of the last write.
-    warnings: Vec<String>,
+    pub warnings: Vec<String>,
     /// The names of the pods whose readiness probes fail.
     unready: BTreeSet<String>,
     /// Whether containers keep running after their stop is requested.

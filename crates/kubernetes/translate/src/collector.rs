@@ -11,6 +11,7 @@ pub mod aggregated;
 pub mod checks;
 mod claims;
 mod ephemeral;
+mod job_history;
 mod pods;
 mod token_secrets;
 
@@ -137,6 +138,7 @@ pub fn collect(state: &State, env: &dyn Env, ask: &dyn Fn(Check) -> Verdict) -> 
             write.add(step).ok()
         });
     }
+    trim_job_histories(state, &mut batch, ask);
     reset_quota_statuses(state, &mut batch);
     for stored in provided::outdated_root_cas(state) {
         batch.add(|write| provided::correct_root_ca(write, stored).ok());
@@ -154,6 +156,16 @@ pub fn collect(state: &State, env: &dyn Env, ask: &dyn Fn(Check) -> Verdict) -> 
     ephemeral::manage(state, &mut batch, ask);
     claims::bind(state, &mut batch);
     batch.write.finish().0
+}
+
+fn trim_job_histories(state: &State, batch: &mut Batch<'_>, ask: &dyn Fn(Check) -> Verdict) {
+    for job in state
+        .services()
+        .flat_map(|service| job_history::surplus(state, service))
+    {
+        let check = || ask(Check::deletion(state, &Key::Service(job.id), job_history::CONTROLLER));
+        batch.add(|write| job_history::delete(write, job).filter(|()| check() == Verdict::Passed));
+    }
 }
 
 /// Removes the statuses that clients have written to ResourceQuotas, so that the computed ones show again.

@@ -243,6 +243,28 @@ fn finished_jobs_are_kept_up_to_the_history_limit_and_deleted_with_the_cron_job(
 }
 
 #[test]
+fn submitted_and_scheduled_jobs_share_the_history_limit() {
+    let mut cluster = scheduled("0 * * * *", "successfulJobsHistoryLimit: 1");
+    let uid = cluster.get(REPORT).text("metadata.uid").to_string();
+    let submit = |cluster: &mut Cluster, job: &str, is_controller: bool| {
+        let owner =
+            format!("apiVersion: batch/v1, kind: CronJob, name: report, uid: '{uid}', controller: {is_controller}");
+        cluster.apply(job, &format!("metadata: {{ownerReferences: [{{{owner}}}]}}"));
+        cluster.exit(&cluster.pod("Ready"), 0);
+    };
+    submit(&mut cluster, "Job/kept", false);
+    submit(&mut cluster, "Job/m1", true);
+    submit(&mut cluster, "Job/m2", true);
+    assert_eq!(cluster.names("Job"), ["kept", "m2"]);
+    cluster.skip(HOUR);
+    assert_eq!(cluster.names("Job"), ["kept", "m2", "report-29924160"]);
+    cluster.exit(&cluster.pod("Ready"), 0);
+    assert_eq!(cluster.names("Job"), ["kept", "report-29924160"]);
+    submit(&mut cluster, "Job/m3", true);
+    assert_eq!(cluster.names("Job"), ["kept", "m3"]);
+}
+
+#[test]
 fn a_name_has_at_most_52_characters() {
     let mut cluster = Cluster::new();
     let yaml = "spec: {schedule: '* * * * *'}";

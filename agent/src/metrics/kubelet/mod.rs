@@ -59,6 +59,9 @@ pub(super) fn paths(exporter: &Exporter) -> Router {
     let metrics = Router::new()
         .route("/metrics", text(exposition::kubelet))
         .route("/metrics/cadvisor", text(exposition::cadvisor))
+        // The usual ServiceMonitor scrapes these two, and a missing path raises the alert `TargetDown`.
+        .route("/metrics/probes", get(|| async { ([(CONTENT_TYPE, TEXT)], "") }))
+        .route("/metrics/slis", get(|| async { ([(CONTENT_TYPE, TEXT)], "") }))
         .route("/metrics/resource", text(exposition::resource));
     let stats = Router::new().route("/stats/summary", get(stats_summary));
     let health = Router::new().route("/healthz", get(|| async { "ok" }));

@@ -13,6 +13,7 @@ use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::net::METADATA_ADDRESSES;
 use gantry_model::resource::{FrontendNetwork, FrontendSpec, ListedEndpoint, Spec};
 use gantry_model::spec::EndpointMode;
+use gantry_model::system_ports::KUBELET_PORT;
 use gantry_state::{Key, State};
 use serde_json::{Value, json};
 
@@ -30,6 +31,8 @@ pub(super) const SLICE_CONTROLLER: &str = "endpointslice-controller.k8s.io";
 const MIRROR_CONTROLLER: &str = "endpointslicemirroring-controller.k8s.io";
 /// Marks Endpoints that have no effect on their Service.
 const LABEL_SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
+/// The ports that the Prometheus Operator lists for each node: the kubelet's, its read-only one, and cAdvisor's.
+const SCRAPE_PORTS: [u16; 3] = [KUBELET_PORT, 10255, 4194];
 
 /// Returns the Service that a submitted Endpoints or EndpointSlice is for.
 pub(super) fn service_of(resource: &ResourceType, object: &Value) -> ObjectKey {
@@ -136,6 +139,8 @@ fn usable_endpoints(write: &mut Write<'_>, service: &ObjectKey, frontend: &Front
         let address = endpoint.address;
         let kind = if address.is_link_local() || address.octets()[..3] == [224, 0, 0] {
             return true;
+        } else if !has_vip && is_scrape_target(service, endpoint) {
+            return false;
         } else if address.is_multicast() || address.is_broadcast() {
             "a multicast or broadcast address"
         } else if METADATA_ADDRESSES.contains(&address.into()) {
@@ -149,6 +154,19 @@ fn usable_endpoints(write: &mut Write<'_>, service: &ObjectKey, frontend: &Front
         false
     });
     listed
+}
+
+/// Returns whether an endpoint is a node as the Prometheus Operator lists it. Prometheus reads it from the API and connects by itself,
+/// so it stays out of the frontend. No route then leads to it, and its author needs no host access.
+///
+/// The address is not compared with those of the nodes, because one of a removed node would block the writes of other slices.
+fn is_scrape_target(service: &ObjectKey, endpoint: &ListedEndpoint) -> bool {
+    // The operator's charts put the name of the release in front.
+    service.namespace == "kube-system"
+        && service.name.ends_with("kubelet")
+        && !endpoint.address.is_loopback()
+        && !endpoint.ports.is_empty()
+        && endpoint.ports.values().all(|port| SCRAPE_PORTS.contains(port))
 }
 
 /// Returns the ready IPv4 addresses that clients have written for a Service with this frontend.

@@ -1,5 +1,7 @@
 //! What DaemonSets and operators expect of the nodes.
 
+use gantry_auth::{GROUP_AUTHENTICATED, Principal};
+use gantry_model::Name;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, assert_refused};
@@ -74,4 +76,39 @@ fn a_field_that_asks_for_nothing_gets_no_warning() {
         cluster.apply(object, yaml);
         assert_eq!(cluster.warnings, [""; 0], "{yaml}");
     }
+}
+
+#[test]
+fn the_prometheus_operator_lists_the_nodes_but_gets_no_route_to_them() {
+    let mut cluster = Cluster::new();
+    cluster.principal = Principal {
+        name: "operator".to_string(),
+        groups: vec![GROUP_AUTHENTICATED.to_string()],
+    };
+    let service = "spec: {clusterIP: None, selector: null, ports: [{name: https-metrics, port: 10250}]}";
+    let nodes = |port: u16| {
+        let ports = json!([{"name": "https-metrics", "port": port}, {"name": "cadvisor", "port": 4194}]);
+        json!({"subsets": [{"addresses": [{"ip": "192.0.2.1"}], "ports": ports}]}).to_string()
+    };
+    let endpoints = "Endpoints/kube-system/kubelet";
+    cluster.apply("Service/kube-system/kubelet", service);
+    cluster.apply(endpoints, &nodes(10250));
+    assert_eq!(cluster.get(endpoints)["subsets"][0]["addresses"][0]["ip"], "192.0.2.1");
+    let slice = cluster.get("EndpointSlice/kube-system/kubelet-m0");
+    assert_eq!(slice["endpoints"][0]["addresses"][0], "192.0.2.1");
+    let [namespace, name] = ["kube-system", "kubelet"].map(|text| Name::new(text).unwrap());
+    assert!(
+        cluster
+            .state()
+            .frontend_named(&namespace, &name)
+            .unwrap()
+            .listed
+            .is_empty()
+    );
+    assert_refused(cluster.try_apply(endpoints, &nodes(22)), 403, "outside the namespace");
+    assert_refused(
+        cluster.try_apply("Endpoints/kubelet", &nodes(10250)),
+        403,
+        "outside the namespace",
+    );
 }

@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 
 use gantry_leader::admission::pools::PoolChanges;
 use gantry_leader::admission::unchanged;
+use gantry_model::dns_rule::{DNS_RULES_MAX, DnsRule};
 use gantry_model::event::EventKind;
 use gantry_model::floating_pool::{FLOATING_ADDRESSES_MAX, FloatingRange};
 use gantry_model::net::{AddressRange, Ipv4Net};
@@ -99,6 +100,7 @@ fn edit(config: &mut ClusterConfig, request: &UpdateClusterRequest) -> Result<()
             .hint("specify at least 1 copy, or images would be lost"));
     }
     config.image_copies = request.image_copies.unwrap_or(config.image_copies);
+    edit_dns_rules(&mut config.dns_rules, request)?;
     edit_allowed_addresses(&mut config.allowed_addresses, request)
 }
 
@@ -194,6 +196,27 @@ fn edit_allowed_addresses(allowed: &mut Vec<AddressRange>, request: &UpdateClust
     }
     allowed.sort_unstable();
     allowed.dedup();
+    Ok(())
+}
+
+fn edit_dns_rules(rules: &mut Vec<DnsRule>, request: &UpdateClusterRequest) -> Result<(), ApiError> {
+    if request.set_dns_rules.len() > DNS_RULES_MAX {
+        return Err(invalid(format!("a cluster has at most {DNS_RULES_MAX} DNS rules")));
+    }
+    for name in &request.remove_dns_rules {
+        let name = name.trim_end_matches('.');
+        let Some(index) = rules.iter().position(|rule| rule.name().eq_ignore_ascii_case(name)) else {
+            return Err(invalid(format!("there is no DNS rule for {name:?}"))
+                .hint("list the rules with `gantry cluster update`"));
+        };
+        rules.remove(index);
+    }
+    for text in &request.set_dns_rules {
+        let added: DnsRule = text.parse().map_err(invalid)?;
+        rules.retain(|rule| rule.name() != added.name());
+        rules.push(added);
+    }
+    rules.sort_by(|left, right| left.name().cmp(right.name()));
     Ok(())
 }
 

@@ -20,6 +20,7 @@ pub mod cluster_network;
 pub mod container;
 pub mod csi;
 pub mod demand;
+pub mod dns_rule;
 mod engine_event;
 pub mod event;
 pub mod explain;

@@ -23,6 +23,9 @@ const OPAQUE: &str = "Opaque";
 /// The type of a secret that the cluster fills with the token of a service account.
 pub(crate) const TYPE_ACCOUNT_TOKEN: &str = "kubernetes.io/service-account-token";
 
+/// The ConfigMaps in `kube-system` from which distributions of Kubernetes configure their DNS.
+const DNS_CONFIG_MAPS: [&str; 3] = ["coredns", "coredns-custom", "kube-dns"];
+
 pub struct ConfigMaps;
 
 pub struct Secrets;
@@ -46,6 +49,7 @@ impl Handler for ConfigMaps {
 
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
         let Put { resource, new, .. } = put;
+        warn_of_dns_settings(write, new);
         let mut rest = new.clone();
         let mut data = decode(new, "binaryData")?;
         // The document only records which keys are binary.
@@ -73,6 +77,22 @@ impl Handler for ConfigMaps {
             ..DataObject::default()
         };
         document::put_as(write, resource, rest, Spec::Config(object))
+    }
+}
+
+fn warn_of_dns_settings(write: &mut Write<'_>, config_map: &Value) {
+    let is_for_dns = config_map.text("metadata.namespace") == "kube-system"
+        && DNS_CONFIG_MAPS.contains(&config_map.text("metadata.name"));
+    if is_for_dns
+        && config_map
+            .string_map("data")
+            .values()
+            .any(|text| !text.trim().is_empty())
+    {
+        write.warn(
+            "data: the cluster's DNS does not read this ConfigMap: use `gantry cluster update` with \
+             --dns-rewrite NAME=TARGET or --dns-stub-zone ZONE=SERVERS",
+        );
     }
 }
 

@@ -161,6 +161,7 @@ impl NodeNetwork {
             gateway,
             replica_pools,
             service_pools,
+            dns_rules,
             encryption,
             key_epoch,
             zone,
@@ -181,6 +182,7 @@ impl NodeNetwork {
             && (replica_pools, service_pools) == (&other.replica_pools, &other.service_pools)
             && (zone, attached, user_defined, internal)
                 == (&other.zone, &other.attached, &other.user_defined, &other.internal)
+            && *dns_rules == other.dns_rules
             && *local == other.local
             && *isolated == other.isolated
             && *transitional == other.transitional
@@ -216,6 +218,8 @@ impl NodeNetwork {
             host: self.host.clone(),
             replica_pools: self.replica_pools.clone(),
             service_pools: self.service_pools.clone(),
+            // No service or replica affects them.
+            dns_rules: Vec::new(),
             ..*self
         }
     }
@@ -485,6 +489,7 @@ mod tests {
             replica_pools: vec!["10.128.0.0/10".parse().expect("a network")],
             service_pools: vec!["10.192.0.0/16".parse().expect("a network")],
             allowed_addresses: Vec::new(),
+            dns_rules: Vec::new(),
             isolated: Default::default(),
             encryption: Default::default(),
             key_epoch: Default::default(),

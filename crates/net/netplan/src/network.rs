@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use gantry_model::assignment::{FrontendAssignment, NodeAssignment, PeerAssignment, ReplicaAssignment};
 use gantry_model::container::AttachedContainer;
+use gantry_model::dns_rule::DnsRule;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::LABEL_ZONE;
 use gantry_model::resource::IsolatedNamespaces;
@@ -36,6 +37,8 @@ pub struct NodeNetwork {
     pub replica_pools: Vec<Ipv4Net>,
     /// The pools of virtual IPs.
     pub service_pools: Vec<Ipv4Net>,
+    /// The cluster's DNS rewrites and stub zones.
+    pub dns_rules: Vec<DnsRule>,
     /// Which traffic to other nodes is encrypted.
     pub encryption: Encryption,
     /// The current key epoch.
@@ -148,6 +151,7 @@ impl NodeNetwork {
             gateway: node.subnet.address(1).unwrap_or_else(|| node.subnet.base()),
             replica_pools: node.replica_pools.clone(),
             service_pools: node.service_pools.clone(),
+            dns_rules: node.dns_rules.clone(),
             encryption: node.encryption,
             key_epoch: node.key_epoch,
             zone: node.labels.get(LABEL_ZONE).cloned(),

@@ -18,8 +18,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use gantry_model::assignment::{FrontendAssignment, TargetOverride};
-use gantry_model::cluster_network::{POD_NETWORK, is_label};
+use gantry_model::cluster_network::{POD_NETWORK, is_cluster_name, is_label};
 use gantry_model::container::AttachedContainer;
+use gantry_model::dns_rule::{DnsAction, DnsRule};
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{ServiceNetwork, Slot};
 use gantry_model::spec::{EndpointMode, PortMapping, Protocol};
@@ -47,6 +48,8 @@ pub struct Zone {
     pub owners: AddressOwners,
     /// The parts of the cluster's pools that are in use. Reverse lookups inside them are never forwarded.
     pub pools: Vec<Ipv4Net>,
+    /// The cluster's DNS rewrites and stub zones.
+    pub rules: Vec<DnsRule>,
 }
 
 /// What a name stands for.
@@ -291,6 +294,7 @@ impl Zone {
         let mut zone = Self {
             pools: Ipv4Net::aggregate(network.subnets().chain(network.vip_ranges())),
             pod_gateway: network.host.api_server.map(|_| network.gateway),
+            rules: network.dns_rules.clone(),
             ..Self::default()
         };
         let internal = isolation::internal_networks(network);
@@ -470,6 +474,18 @@ impl Zone {
         self.cluster_record(source, name)
             .or_else(|| self.lookup(source, name).map(ZoneRecord::Addresses))
             .or_else(|| self.srv_targets(source, name).map(ZoneRecord::Srv))
+    }
+
+    /// Returns how the cluster's rules resolve an external name. They apply only to a client that uses the node's resolvers.
+    #[must_use]
+    pub fn action_for(&self, source: Ipv4Addr, name: &str) -> Option<&DnsAction> {
+        if self.rules.is_empty() || !self.allows_external(source) || self.own_servers(source).is_some() {
+            return None;
+        }
+        // A client that cannot resolve the target keeps the public address of the name.
+        DnsRule::select(&self.rules, name).filter(|action| {
+            self.is_pod(source) || !matches!(action, DnsAction::Alias(target) if is_cluster_name(target))
+        })
     }
 
     /// Resolves the addresses of a name for the client at `source`. Returns `None` if the name is not visible to the client.

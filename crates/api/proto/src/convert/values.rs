@@ -7,6 +7,7 @@ use std::num::{NonZeroU8, NonZeroU32};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use gantry_model::dns_rule::DnsRule;
 use gantry_model::net::{AddressRange, Cidr, Ipv4Net, LinkName, MacAddress};
 use gantry_model::{
     BoxedOrDefault, ByteSize, Bytes64, DataId, Digest, DurationMs, ImageReference, MaybeTime, MilliCpu, MoveId, Name,
@@ -16,7 +17,7 @@ use gantry_model::{
 use super::{Convert, DecodeError};
 use crate::api;
 
-text!(Name, Digest, ImageReference, LinkName, MacAddress);
+text!(Name, Digest, DnsRule, ImageReference, LinkName, MacAddress);
 text!(AddressRange, Cidr, Ipv4Net, IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr);
 text!(
     DataId, MoveId, NodeId, ReplicaId, ServerId, ServiceId, SessionId, TokenId, Uid

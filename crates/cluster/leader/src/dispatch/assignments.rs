@@ -151,6 +151,7 @@ fn node_assignment(state: &State, id: NodeId) -> Option<NodeAssignment> {
         replica_pools: cluster.config.replica_pools.clone(),
         service_pools: cluster.config.service_pools.clone(),
         allowed_addresses: cluster.config.allowed_addresses.clone(),
+        dns_rules: cluster.config.dns_rules.clone(),
         isolated: Arc::new(
             isolated
                 .map(|(name, isolation)| (name.clone(), isolation.clone()))

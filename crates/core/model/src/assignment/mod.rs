@@ -149,6 +149,9 @@ pub struct NodeAssignment {
     /// See [`crate::object::ClusterConfig::allowed_addresses`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_addresses: Vec<crate::net::AddressRange>,
+    /// See [`crate::object::ClusterConfig::dns_rules`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dns_rules: Vec<crate::dns_rule::DnsRule>,
     /// The isolated namespaces of the cluster.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub isolated: crate::resource::IsolatedNamespaces,

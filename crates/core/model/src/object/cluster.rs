@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterKeys, Consolidation, DefaultCertificate, IngressNodes, KeyPolicy, Recovery, RootCertificate};
+use crate::dns_rule::{self, DnsRule};
 use crate::net::{AddressRange, Ipv4Net};
 use crate::spec::{Rebalance, Strategy};
 use crate::version::ClusterVersion;
@@ -140,6 +141,9 @@ pub struct ClusterConfig {
     /// The loopback, link-local, node and pool addresses that users may make servers and agents connect to, in ascending order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_addresses: Vec<AddressRange>,
+    /// The rewrites and stub zones of the cluster's DNS, ordered by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dns_rules: Vec<DnsRule>,
 }
 
 /// The default and shortest time without a heartbeat after which servers may replace their leader.
@@ -199,7 +203,7 @@ impl ClusterConfig {
 
     /// The settings that `cluster update` changes, by the names of its options.
     #[must_use]
-    pub fn changeable(&self) -> [(&'static str, String); 16] {
+    pub fn changeable(&self) -> [(&'static str, String); 17] {
         let allowed: Vec<String> = self.allowed_addresses.iter().map(ToString::to_string).collect();
         let allowed = if allowed.is_empty() {
             "none".to_string()
@@ -223,6 +227,7 @@ impl ClusterConfig {
             ("replica-pools", pools::list(&self.replica_pools)),
             ("service-pools", pools::list(&self.service_pools)),
             ("floating-pool", floating_pool::describe(&self.floating_pool)),
+            ("dns-rules", dns_rule::describe(&self.dns_rules)),
             ("heartbeat", self.heartbeat.to_string()),
             ("lease", self.lease.to_string()),
             ("election-timeout", self.election_timeout().to_string()),
@@ -272,6 +277,7 @@ impl Default for ClusterConfig {
             election_timeout: None,
             previous_lease: None,
             allowed_addresses: Vec::new(),
+            dns_rules: Vec::new(),
         }
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::Violations;
 use super::field::{Field, collect};
+use crate::dns_rule::DNS_RULES_MAX;
 use crate::floating_pool::FLOATING_ADDRESSES_MAX;
 use crate::limits::{
     CONTAINER_MESSAGE_BYTES_MAX, CPU_MAX, DURATION_MAX, IDENTIFIER_BYTES_MAX, IMAGE_LABELS_BYTES_MAX, IMAGE_PORTS_MAX,
@@ -65,6 +66,7 @@ impl ClusterRecord {
                 at.key("default_certificate")
                     .count(certificate.allowed_namespaces.len(), crate::limits::RULES_MAX);
             }
+            at.key("dns_rules").count(config.dns_rules.len(), DNS_RULES_MAX);
             at.key("allowed_addresses")
                 .list(&config.allowed_addresses, crate::limits::RULES_MAX, |_, _| {});
         })

@@ -112,3 +112,14 @@ fn the_prometheus_operator_lists_the_nodes_but_gets_no_route_to_them() {
         "outside the namespace",
     );
 }
+
+/// Differs: in k3s, CoreDNS imports the keys.
+#[test]
+fn settings_for_coredns_get_a_warning_with_the_command_that_replaces_them() {
+    let mut cluster = Cluster::new();
+    let data = "data: {site.override: rewrite name site.test kubernetes.default.svc.cluster.local}";
+    cluster.apply("ConfigMap/kube-system/coredns-custom", data);
+    cluster.assert_warned("--dns-rewrite");
+    cluster.apply("ConfigMap/coredns-custom", data);
+    assert_eq!(cluster.warnings, [""; 0]);
+}

@@ -3,6 +3,7 @@
 //! **Invariant:** a response from a replica's own servers is served only to that replica.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use gantry_model::{DurationMs, ReplicaId};
 use hickory_proto::op::{Message, ResponseCode};
@@ -23,6 +24,7 @@ const NEGATIVE_TTL_SECONDS_MAX: u32 = 1;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
     owner: Option<ReplicaId>,
+    stub_servers: Vec<SocketAddr>,
     name: String,
     kind: u16,
     dnssec: Option<bool>,
@@ -56,6 +58,7 @@ impl Key {
         }
         Some(Self {
             owner: query.owner(),
+            stub_servers: query.stub_servers.clone(),
             name: question.name().to_lowercase().to_ascii(),
             kind: question.query_type().into(),
             dnssec: query.message.edns.as_ref().map(|edns| edns.flags().dnssec_ok),

@@ -1,4 +1,4 @@
-//! Forwards queries for non-cluster names to the client's own servers or the node's resolvers.
+//! Forwards queries for non-cluster names to the client's own servers, those of a stub zone or the node's resolvers.
 //!
 //! **Invariant:** a query to a client's own server is sent from the client's network namespace, so it reaches only what the client
 //! itself could reach.
@@ -160,7 +160,8 @@ impl Forwarder {
                 let addresses = servers.addresses.iter();
                 addresses.map(|address| SocketAddr::new(*address, PORT)).collect()
             }
-            None => self.upstreams.resolvers(),
+            None if query.stub_servers.is_empty() => self.upstreams.resolvers(),
+            None => query.stub_servers.clone(),
         };
         let others = addresses.into_iter().filter(|address| *address != self.own);
         let count_max = if query.own_servers.is_some() {

@@ -1,9 +1,10 @@
 //! Turns a query into a response or a decision to forward it. Performs no I/O.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use gantry_model::ReplicaId;
+use gantry_model::dns_rule::DnsAction;
 use gantry_netplan::{OwnServers, SrvTarget, Zone, ZoneRecord, unmapped_ipv4};
 use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query as Question, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, PTR, SRV};
@@ -33,6 +34,8 @@ pub(super) struct Query {
     pub(super) transport: Transport,
     /// The servers to forward it to instead of the node's resolvers.
     pub(super) own_servers: Option<OwnServers>,
+    /// The servers of the stub zone that has the name, if any. They are queried from the node's network.
+    pub(super) stub_servers: Vec<SocketAddr>,
     /// The alias whose target this asks for, in place of the client's query.
     alias: Option<Box<Alias>>,
 }
@@ -71,6 +74,7 @@ impl Query {
             bytes: packet.to_vec(),
             transport,
             own_servers: None,
+            stub_servers: Vec::new(),
             alias: None,
         })
     }
@@ -158,7 +162,7 @@ pub(super) struct Responder {
 }
 
 impl Responder {
-    pub(super) fn respond(&self, zone: &Zone, source: Ipv4Addr, mut query: Query) -> Decision {
+    pub(super) fn respond(&self, zone: &Zone, source: Ipv4Addr, query: Query) -> Decision {
         if !zone.owns(source) {
             return Decision::Reply(query.error_reply(ResponseCode::Refused));
         }
@@ -174,7 +178,9 @@ impl Responder {
         let is_srv = question.query_type() == RecordType::SRV;
         let resolve = |name: String| {
             let targets = is_srv.then(|| zone.all_srv_targets(source, &name)).flatten();
-            targets.or_else(|| zone.resolve(source, &name))
+            targets
+                .or_else(|| zone.resolve(source, &name))
+                .or_else(|| rewritten(zone, source, &name))
         };
         if let Some(record) = query.name().and_then(resolve) {
             return match record {
@@ -198,8 +204,7 @@ impl Responder {
         if !zone.allows_external(source) {
             return Decision::Reply(query.error_reply(ResponseCode::NXDomain));
         }
-        query.own_servers = zone.own_servers(source).cloned();
-        Decision::Forward(query)
+        forward(zone, source, query)
     }
 
     fn reply(&self, zone: &Zone, source: Ipv4Addr, query: &Query, record: ZoneRecord) -> Vec<u8> {
@@ -227,17 +232,19 @@ impl Responder {
                 break Some(ZoneRecord::Addresses(Vec::new()));
             }
             *question = Question::query(name, question.query_type());
-            match zone.resolve(source, &target) {
+            match zone
+                .resolve(source, &target)
+                .or_else(|| rewritten(zone, source, &target))
+            {
                 Some(ZoneRecord::Alias(next)) if records.len() < ALIASES_MAX => target = next,
                 record => break record,
             }
         };
         query.bytes = encode(&query.message);
-        query.own_servers = zone.own_servers(source).cloned();
         query.alias = Some(Box::new(Alias { original, records }));
         match record {
             Some(record) => Decision::Reply(query.with_aliases(self.reply(zone, source, &query, record))),
-            None => Decision::Forward(query),
+            None => forward(zone, source, query),
         }
     }
 
@@ -289,6 +296,24 @@ impl Responder {
         }
         encode_truncated(reply, query.reply_bytes_max())
     }
+}
+
+/// Returns the record that a rewrite gives an external name.
+fn rewritten(zone: &Zone, source: Ipv4Addr, name: &str) -> Option<ZoneRecord> {
+    match zone.action_for(source, name)? {
+        DnsAction::Alias(target) => Some(ZoneRecord::Alias(target.clone())),
+        DnsAction::Address(address) => Some(ZoneRecord::Addresses(vec![*address])),
+        DnsAction::Forward(_) => None,
+    }
+}
+
+/// Selects the servers for an external name.
+fn forward(zone: &Zone, source: Ipv4Addr, mut query: Query) -> Decision {
+    query.own_servers = zone.own_servers(source).cloned();
+    if let Some(DnsAction::Forward(servers)) = query.name().and_then(|name| zone.action_for(source, &name)) {
+        query.stub_servers.clone_from(servers);
+    }
+    Decision::Forward(query)
 }
 
 fn ptr_reply(query: &Query, name: &str) -> Vec<u8> {
@@ -432,6 +457,45 @@ mod tests {
         let types: Vec<RecordType> = reply.answers.iter().map(Record::record_type).collect();
         assert_eq!(types, [RecordType::CNAME, RecordType::A]);
         assert_eq!(reply.queries[0].name().to_string(), "pay.shop.svc.cluster.local.");
+    }
+
+    #[test]
+    fn rewrites_and_stub_zones_apply_unless_the_client_is_confined() {
+        let rules = [
+            "rewrite site.test=kubernetes.default.svc.cluster.local",
+            "rewrite wiki.test=wiki.corp.test",
+            "stub-zone corp.test=192.0.2.53",
+        ];
+        let mut planned = zone();
+        planned.rules = rules.map(|text| text.parse().unwrap()).into();
+        let mut zone = Zone::default();
+        zone.apply(Zone::default().delta_to(&planned));
+        let ask = |zone: &Zone, name: &str| {
+            let query = Query::decode(&packet(name, RecordType::A), Transport::Udp).unwrap();
+            Responder::default().respond(zone, CLIENT, query)
+        };
+        for (name, count) in [("site.test.", 0), ("wiki.test.", 1), ("db.corp.test.", 1)] {
+            assert!(
+                matches!(ask(&zone, name), Decision::Forward(query) if query.stub_servers.len() == count),
+                "{name}"
+            );
+        }
+        zone.pod_gateway = Some(CLIENT);
+        let Decision::Reply(bytes) = ask(&zone, "site.test.") else {
+            panic!("the name is not rewritten for a pod");
+        };
+        assert!(bytes.ends_with(&gantry_model::cluster_network::API_ADDRESS.octets()));
+        let client = gantry_netplan::Client {
+            namespace: "shop".parse().unwrap(),
+            networks: Default::default(),
+            links: Default::default(),
+            confined: true,
+            own_servers: None,
+        };
+        zone.clients.insert(CLIENT, client);
+        for name in ["wiki.test.", "db.corp.test."] {
+            assert_eq!(code(ask(&zone, name)), Some(ResponseCode::NXDomain));
+        }
     }
 
     proptest! {

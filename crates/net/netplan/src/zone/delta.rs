@@ -8,6 +8,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use gantry_model::ServiceId;
+use gantry_model::dns_rule::DnsRule;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::Slot;
 use imbl::OrdMap;
@@ -30,6 +31,8 @@ pub struct ZoneDelta {
     owners: Changes<Ipv4Addr, EncodedOwner>,
     /// The pod gateway and the pools, if either has changed.
     node: Option<(Option<Ipv4Addr>, Vec<Ipv4Net>)>,
+    /// The rules, if they have changed.
+    rules: Option<Vec<DnsRule>>,
 }
 
 impl ZoneDelta {
@@ -41,6 +44,7 @@ impl ZoneDelta {
             && self.hostnames.is_empty()
             && self.owners.is_empty()
             && self.node.is_none()
+            && self.rules.is_none()
     }
 }
 
@@ -67,6 +71,7 @@ impl Zone {
             pod_gateway,
             owners,
             pools,
+            rules,
         } = next;
         let mut encoder = Encoder::default();
         let changed = ord_changes(&self.names, names).into_iter();
@@ -81,6 +86,7 @@ impl Zone {
             hostnames: ord_changes(&self.hostnames, hostnames),
             owners,
             node: (self.pod_gateway != *pod_gateway || self.pools != *pools).then(|| (*pod_gateway, pools.clone())),
+            rules: (self.rules != *rules).then(|| rules.clone()),
         }
     }
 
@@ -119,6 +125,9 @@ impl Zone {
                 Some(entry) => self.hostnames.insert(key, entry),
                 None => self.hostnames.remove(&key),
             };
+        }
+        if let Some(rules) = delta.rules {
+            self.rules = rules;
         }
         if let Some((pod_gateway, pools)) = delta.node {
             self.pod_gateway = pod_gateway;

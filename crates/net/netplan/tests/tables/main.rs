@@ -34,6 +34,7 @@ fn network() -> NodeNetwork {
         replica_pools: vec!["10.128.0.0/10".parse().expect("a network")],
         service_pools: vec!["10.192.0.0/16".parse().expect("a network")],
         allowed_addresses: Vec::new(),
+        dns_rules: Vec::new(),
         isolated: Default::default(),
         encryption: Default::default(),
         key_epoch: Default::default(),

@@ -162,6 +162,7 @@ fn initialize(global: &Global, args: &InitArgs) -> Outcome {
             election_timeout: None,
             previous_lease: None,
             allowed_addresses: Vec::new(),
+            dns_rules: Vec::new(),
         },
     };
     let as_owner = AsOwner::of(&args.data_dir)?;

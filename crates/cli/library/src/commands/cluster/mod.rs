@@ -13,6 +13,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use gantry_client::{Client, Config, Context};
+use gantry_model::dns_rule::DnsRule;
 use gantry_model::floating_pool::FloatingRange;
 use gantry_model::net::{AddressRange, Ipv4Net};
 use gantry_model::object::{ClusterConfig, IngressNodes, Role};
@@ -120,6 +121,15 @@ pub struct UpdateArgs {
     /// Remove floating addresses that are not in use
     #[arg(long, value_name = "RANGE")]
     remove_floating_pool: Vec<FloatingRange>,
+    /// Resolve a name in replicas like another name, or to an IPv4 address; *.NAME stands for all names below NAME
+    #[arg(long, value_name = "NAME=TARGET", value_parser = DnsRule::rewrite)]
+    dns_rewrite: Vec<DnsRule>,
+    /// Forward the replicas' queries for a zone to its own servers: IP or IP:PORT, separated by commas
+    #[arg(long, value_name = "ZONE=SERVERS", value_parser = DnsRule::stub_zone)]
+    dns_stub_zone: Vec<DnsRule>,
+    /// Remove a DNS rewrite or stub zone
+    #[arg(long, value_name = "NAME")]
+    remove_dns_rule: Vec<String>,
     /// Agent heartbeat interval
     #[arg(long, value_name = "DURATION")]
     heartbeat: Option<DurationMs>,
@@ -251,6 +261,7 @@ async fn user_name(global: &Global, id: &str) -> Option<String> {
 }
 
 async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
+    let dns_rules = args.dns_rewrite.iter().chain(&args.dns_stub_zone);
     let request = UpdateClusterRequest {
         placement: args.placement.as_ref().map(Convert::to_proto),
         rebalance: args.rebalance.as_ref().map(Convert::to_proto),
@@ -272,9 +283,11 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
         remove_pools: args.remove_pool.iter().map(ToString::to_string).collect(),
         add_floating_pools: args.add_floating_pool.iter().map(ToString::to_string).collect(),
         remove_floating_pools: args.remove_floating_pool.iter().map(ToString::to_string).collect(),
+        set_dns_rules: dns_rules.map(ToString::to_string).collect(),
+        remove_dns_rules: args.remove_dns_rule.clone(),
     };
     // A repeated removal fails.
-    let idempotency = match args.disallow_address.is_empty() {
+    let idempotency = match args.disallow_address.is_empty() && args.remove_dns_rule.is_empty() {
         true => Idempotency::Idempotent,
         false => Idempotency::NonIdempotent,
     };

@@ -10,6 +10,10 @@
 //! **Invariant:** an agent changes nothing in them if a kubelet or another agent owns them. All paths are then beneath `var/` in its data
 //! directory, where no stock manifest looks.
 
+pub(crate) mod pods;
+#[cfg(test)]
+mod tests;
+
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, symlink};
@@ -47,7 +51,7 @@ impl KubeletDirs {
                 return dirs;
             };
             tracing::warn!(%error, "CSI drivers, log shippers and backup tools will not find this node's pods");
-            private.refusal = Some(error.reason.clone());
+            private.refusal = Some(error.reason);
         }
         if let Err(error) = private.create() {
             tracing::warn!(%error, "failed to create the directories for CSI drivers");
@@ -128,14 +132,18 @@ impl KubeletDirs {
             let reason = format!("{} belongs to the agent in {}", root.display(), other.display());
             return Err(ApiError::conflict("agent", reason).hint("run one agent per machine"));
         }
-        let mut files = KUBELET_FILES.iter().map(|name| root.join(name));
-        let mut foreign = files.find(|path| path.exists());
+        let mut foreign = self.kubelet_file();
         if owner.is_none() {
             foreign = foreign.or_else(|| entries(&self.pods()).chain(entries(&self.pod_logs())).next());
         }
         let Some(path) = foreign else { return Ok(()) };
         let reason = format!("{} belongs to a kubelet", path.display());
         Err(ApiError::conflict("agent", reason).hint("if the kubelet is gone, remove its files and restart the agent"))
+    }
+
+    fn kubelet_file(&self) -> Option<PathBuf> {
+        let mut files = KUBELET_FILES.iter().map(|name| self.root().join(name));
+        files.find(|path| path.exists())
     }
 
     fn create(&self) -> Result<(), ApiError> {
@@ -166,10 +174,13 @@ fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
         .map(|entry| entry.path())
 }
 
+fn mount_id(path: &Path) -> io::Result<u64> {
+    Ok(statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID)?.stx_mnt_id)
+}
+
 /// Lets the mounts that a driver makes in its container reach the host. Under systemd, every mount is shared already.
 fn make_shared(dir: &Path) -> io::Result<()> {
-    let id = statx(CWD, dir, AtFlags::empty(), StatxFlags::MNT_ID)?.stx_mnt_id;
-    let prefix = format!("{id} ");
+    let prefix = format!("{} ", mount_id(dir)?);
     let table = fs::read("/proc/self/mountinfo")?;
     let mut lines = table.split(|byte| *byte == b'\n');
     let line = lines

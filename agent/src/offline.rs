@@ -24,6 +24,7 @@ use crate::drivers::{Runtime, dns};
 use crate::engine::record::Record;
 use crate::engine::store::RecordStore;
 use crate::host::blocking;
+use crate::kubelet_dirs::KubeletDirs;
 use crate::session::membership;
 
 /// In the run directory: an [`Owner`].
@@ -96,6 +97,11 @@ pub async fn halt(config: AgentConfig) -> Result<(), ApiError> {
         && let Err(error) = stop_containers(&config).await
     {
         tracing::warn!(%error, "failed to stop the containers gracefully");
+    }
+    if let Some(dirs) = KubeletDirs::owned_by(Path::new("/var"), &config.data_dir) {
+        unmount_below(&dirs.pods())?;
+        unmount_below(&dirs.plugins())?;
+        dirs.release()?;
     }
     unmount_below(&config.data_dir.join("mounts"))?;
     let Some(Owner {

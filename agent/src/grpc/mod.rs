@@ -230,6 +230,7 @@ fn split_container(text: &str) -> (&str, Option<&str>) {
 pub(crate) async fn run_maintenance(service: &NodeService, shutdown: &CancellationToken) {
     let mut expire_at = Timestamp(0);
     let mut collect_at = Timestamp(0);
+    let mut unused_pod_logs = std::collections::BTreeSet::new();
     loop {
         let now = service.shared.clock.now();
         if expire_at <= now {
@@ -242,7 +243,15 @@ pub(crate) async fn run_maintenance(service: &NodeService, shutdown: &Cancellati
                 .clock
                 .history()
                 .now_for(crate::data_dir::retained_logs::RETENTION);
-            blocking(move || logs.expire(now, conditions.contains(&NodeCondition::DiskPressure))).await;
+            let has_disk_pressure = conditions.contains(&NodeCondition::DiskPressure);
+            let dirs = service.shared.kubelet_dirs.clone();
+            unused_pod_logs = blocking(move || {
+                logs.expire(now, has_disk_pressure);
+                let collected = dirs.collect(&mut unused_pod_logs, has_disk_pressure);
+                faults::record("remove the directories of removed pods", &collected);
+                unused_pod_logs
+            })
+            .await;
         }
         if collect_at <= now {
             collect_at = now.after(GC_INTERVAL);

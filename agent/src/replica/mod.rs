@@ -6,6 +6,7 @@ mod drain;
 mod error;
 mod image_preparer;
 mod joins;
+mod pod_files;
 mod prepare;
 mod project_files;
 mod seccomp;

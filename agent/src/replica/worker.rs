@@ -593,6 +593,7 @@ impl Worker {
         let runs_once = self.record.item.spec.is_one_off() && !reruns;
         let container = self.record.container(index).0;
         let joining = (!container.joins.is_empty()).then(|| (self.record.item.clone(), container.clone()));
+        let pod_files = super::pod_files::PodFiles::of(&self.record, index);
         self.starts.spawn_boxed(async move {
             // The host may have lost power after the start of a one-off command and before that was recorded.
             let id = launch.id;
@@ -606,7 +607,7 @@ impl Worker {
                 None => Ok(launch),
             };
             let launch = match joined {
-                Ok(launch) => launch,
+                Ok(launch) => pod_files.create(&shared, launch).await,
                 Err(failure) => {
                     let event = ContainerEvent::StartFailed { attempt, failure };
                     return Outcome::Event(Some(Event::Container(index, event)));

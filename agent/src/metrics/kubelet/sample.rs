@@ -4,7 +4,7 @@ use std::fs;
 
 use gantry_cgroup::Stats;
 use gantry_model::phase::RunState;
-use gantry_model::spec::{Resources, pod_uid};
+use gantry_model::spec::Resources;
 use gantry_model::{ApiError, ReplicaId, Timestamp};
 
 use crate::data_dir::Record;
@@ -139,12 +139,11 @@ fn pod(sources: &Sources, record: &Record) -> Option<PodSample> {
         })
     });
     let containers: Vec<ContainerSample> = containers.collect();
-    let name = template.identity.name(item.id, item.slot);
     let pid = record.machine.observed().pid;
     (!containers.is_empty()).then(|| PodSample {
         namespace: item.namespace.to_string(),
-        name: name.unwrap_or_else(|| format!("{}-{}", item.service_name, item.id)),
-        uid: pod_uid(item.id),
+        name: item.pod_name(),
+        uid: item.pod_uid(),
         interfaces: pid.map(|pid| interfaces::of_process(pid.get())).unwrap_or_default(),
         containers,
     })

@@ -12,7 +12,7 @@ use crate::container::process;
 use crate::drivers::{Sandbox, keep_layers};
 use crate::host::{blocking, faults};
 use crate::node::context::Shared;
-use crate::replica::traffic;
+use crate::replica::{pod_files, traffic};
 
 impl Worker {
     pub(super) fn release(&mut self) {
@@ -56,8 +56,13 @@ impl Worker {
         let id = self.id();
         let unassigned = self.unassigned;
         let is_pod = self.record.item.spec.template.identity.naming.is_some();
+        let pod = shared.kubelet_dirs.pod_dir(&self.record.item);
         self.wait_for(async move {
-            if let Err(error) = shared.on_disk(move |disk| disk.remove_replica(id)).await {
+            let removed = shared.on_disk(move |disk| {
+                disk.remove_replica(id)?;
+                pod.map_or(Ok(()), |pod| pod.collect())
+            });
+            if let Err(error) = removed.await {
                 tracing::warn!(%error, replica = %id, "failed to remove replica directory");
             }
             shared.outbox.removed(id, is_pod);
@@ -82,6 +87,7 @@ async fn release(shared: &Shared, item: &ReplicaAssignment) -> Result<(), ApiErr
     if Sandbox::of(item.id, &item.spec.behavior).is_some() {
         released = released.and(shared.drivers.runtime.release_sandbox(item.id).await);
     }
+    released = released.and(pod_files::release(shared, item).await);
     shared.pod_tokens.forget(item.id);
     if let Err(error) = shared.docker_sockets.close(item) {
         tracing::warn!(%error, replica = %item.id, "failed to remove the Docker socket");

@@ -4,15 +4,20 @@
 //! The record of a deleted claim's volume gets a [`released_key`], so that a later claim of that name does not find it.
 //! A retained volume is renamed to that key when such a claim exists.
 
+use std::hash::Hasher;
+
 use crate::ReplicaId;
 use crate::resource::{ClaimSettings, GenericType, Kind, Resource, ResourceKey, Spec};
 use crate::slot::Slot;
-use crate::spec::{ServiceSpec, VOLUME_SLOT};
+use crate::spec::{ServiceSpec, VOLUME_SLOT, object_uid};
 
 const PLURAL: &str = "persistentvolumeclaims";
 
 /// Separates the name of a volume from the id in a [`released_key`].
 const RELEASED: &str = "@released-";
+
+/// Begins the name of a provisioned PersistentVolume.
+const PROVISIONED: &str = "pvc-";
 
 /// Precedes the name of the pod's volume in that of an [`ephemeral_volume`].
 const EPHEMERAL: &str = "EPH.";
@@ -176,6 +181,30 @@ pub fn released_key(volume: &str, id: &str) -> String {
 #[must_use]
 pub fn original_name(volume: &str) -> &str {
     volume.split_once(RELEASED).map_or(volume, |(name, _)| name)
+}
+
+/// Returns the name of the PersistentVolume whose record has, or will have, this [`released_key`].
+#[must_use]
+pub fn name_of_key(key: &str) -> String {
+    if let Some((_, name)) = key.split_once(RELEASED).filter(|(_, id)| id.starts_with(PROVISIONED)) {
+        return name.to_string();
+    }
+    let mut hasher = fnv::FnvHasher::default();
+    hasher.write(&[0; 8]);
+    hasher.write(key.as_bytes());
+    format!("{PROVISIONED}{}", object_uid(hasher.finish(), 1))
+}
+
+/// Returns the name of the PersistentVolume that is provisioned for a claim, or that the claim has taken over from another.
+#[must_use]
+pub fn provisioned_name(claim: &Resource) -> Option<String> {
+    let Spec::Generic(generic) = &claim.spec else {
+        return None;
+    };
+    let body: serde_json::Value = serde_json::from_slice(&generic.body.0).ok()?;
+    let uid = object_uid(claim.metadata.uid.0, 0);
+    let id = body["status"]["volumeId"].as_str().unwrap_or(&uid);
+    Some(name_of_key(&released_key(&volume_of_resource(&claim.key())?, id)))
 }
 
 /// Splits off a number without leading zeros.

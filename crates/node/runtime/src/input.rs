@@ -85,6 +85,8 @@ pub struct LaunchOptions {
     pub console_size: Option<(u16, u16)>,
     /// The path in the container of an empty file that every user can write; see [`crate::termination`].
     pub termination_log: Option<PathBuf>,
+    /// The copy of the log for log shippers; see [`gantry_shim::plan::LogPlan::pod_log`].
+    pub pod_log: Option<PathBuf>,
 }
 
 /// A range of host IDs.

@@ -162,6 +162,7 @@ pub fn prepare(input: &LaunchInput<'_>, layout: &Layout) -> Result<LaunchPlan, L
                 size_max: input.log.size_max.0,
                 files_max: input.log.files_max.max(1),
                 forward: input.log.forward.clone(),
+                pod_log: input.options.pod_log.clone(),
             },
             lease: input.options.lease.clone(),
         }),

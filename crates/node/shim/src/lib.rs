@@ -30,6 +30,7 @@ mod mounts;
 mod namespaces;
 mod output;
 pub mod plan;
+mod pod_log;
 mod process;
 mod program;
 mod reaper;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::forward::{Forwarder, Line, SEVERITY_ERROR, SEVERITY_INFO};
 use crate::plan::LogPlan;
+use crate::pod_log::PodLog;
 use crate::record::wall_clock;
 
 /// Maximum text length of a record. Longer lines are split, as in Docker and containerd.
@@ -65,6 +66,7 @@ pub(crate) struct LogWriter {
     plan: LogPlan,
     file: File,
     size: u64,
+    pod_log: Option<PodLog>,
     pub(crate) forwarder: Option<Forwarder>,
 }
 
@@ -76,6 +78,8 @@ impl LogWriter {
             plan: plan.clone(),
             file,
             size,
+            // The agent has just opened this file, and has reported any failure.
+            pod_log: plan.pod_log.as_deref().and_then(|path| PodLog::open(path).ok()),
             forwarder: plan.forward.clone().map(Forwarder::new),
         })
     }
@@ -103,6 +107,9 @@ impl LogWriter {
         let _ = write!(record, " {} {tag} ", stream.as_str());
         record.extend_from_slice(text);
         record.push(b'\n');
+        if let Some(pod_log) = &mut self.pod_log {
+            pod_log.append(&time, &record);
+        }
         if self.size > 0 && self.size + record.len() as u64 > self.plan.size_max {
             self.rotate();
         }
@@ -185,6 +192,7 @@ mod tests {
             size_max: 100,
             files_max: 3,
             forward: None,
+            pod_log: None,
         };
         let mut writer = LogWriter::open(&plan).expect("opens");
         for number in 0..10 {

@@ -69,6 +69,8 @@ message! { assignment::ListDelta<Ipv4Addr> => internal::AddressDelta }
 
 message! { assignment::PodAssignment => internal::PodAssignment }
 
+message! { assignment::PodNames => internal::PodNames }
+
 message! { object::DataRecord => internal::DataRecord {
     id, kind, namespace, name => long_name, version, data, binary_keys, labels, created_at as created_at_ms,
 } }

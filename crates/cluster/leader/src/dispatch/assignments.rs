@@ -14,9 +14,9 @@ use gantry_reconcile::keeps_writable_layers;
 use gantry_state::{Change, Object, State};
 
 use super::assignment_cache::SharedAssignments;
-use super::ingress;
 use super::members::Networks;
 use super::sent::{HashedAssignment, credentials_mark, metadata_mark};
+use super::{ingress, pod_names};
 
 /// Returns the assignment for `key` that `node`, a member of `networks`, should have, if any.
 pub fn assignment(
@@ -207,6 +207,7 @@ fn replica_assignment(state: &State, node: NodeId, id: ReplicaId) -> Option<Repl
                     || !replica.metadata().changes.is_default()
                     || !replica.extra.submitted_volumes.is_empty()
                     || !replica.extra.devices.is_empty()
+                    || pod_names::are_needed(&revision.spec, replica)
                     || replica.extra.is_initializer
                     || !replica.extra.predecessors.is_empty()
                     || keeps_writable_layers(state, replica)
@@ -225,6 +226,7 @@ fn pod_assignment(state: &State, node: &Node, replica: &Replica) -> Arc<PodAssig
         .iter()
         .filter(|ephemeral| !ephemeral.awaits_image());
     Arc::new(PodAssignment {
+        names: pod_names::of(state, replica),
         sizes: changes.granted.clone(),
         images: changes.available_images(),
         deadline: changes.deadline,

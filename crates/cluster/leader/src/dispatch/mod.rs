@@ -20,6 +20,7 @@ mod network_policy;
 mod node_access;
 mod overlaps;
 mod peers;
+mod pod_names;
 mod port_fault;
 mod referrers;
 mod routes;

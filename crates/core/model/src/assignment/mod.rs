@@ -4,6 +4,7 @@
 //! set, so an agent that missed one requests a complete set instead of drifting.
 
 mod ingress;
+mod pod_names;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +14,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use ingress::{FrontendIngress, GatewayAssignment, PreviousRoute, RouteAssignment, TrafficSplit};
+pub use pod_names::PodNames;
 
 use crate::container::AttachedContainer;
 use crate::floating_pool::FloatingAddress;
@@ -215,6 +217,9 @@ pub struct PodAssignment {
     pub node_disk: ByteSize,
     /// The certificates that the API's clients trust, in PEM.
     pub ca_certificate: String,
+    /// Its names in the Kubernetes API.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub names: Option<Box<PodNames>>,
     /// How its labels differ from those of its template.
     #[serde(default, skip_serializing_if = "MapDiff::is_empty")]
     pub labels: MapDiff,

@@ -133,6 +133,16 @@ pub fn pod_uid(replica: ReplicaId) -> String {
     format!("{high:08x}-0000-8000-8000-0000{low:08x}")
 }
 
+/// Returns the ID of one run of a container in its pod's status and in the name of its log: 64 hexadecimal digits, as log shippers
+/// require. That of the first run is the ID in the Docker API, and the others begin like it.
+#[must_use]
+pub fn container_run_id(container: ReplicaId, restarts: u32) -> String {
+    match restarts {
+        0 => container.to_hex(),
+        _ => format!("{:.56}{restarts:08x}", container.to_hex()),
+    }
+}
+
 /// Returns the `metadata.uid` of an object with this id. `tag` distinguishes the views of a record from the record itself, which has 0.
 #[must_use]
 pub fn object_uid(id: u64, tag: u16) -> String {

@@ -63,7 +63,7 @@ pub use devices::{DeviceGrant, GPU_KIND, WHOLE_DEVICE, format_devices, is_device
 pub use environment::{EnvFrom, EnvValue, EnvVar, Environment, Expansion, ServiceLinks, ValueSource, expand_variables};
 pub use gang::{GANG_REPLICAS_MAX, Gang};
 pub use health::{HealthCheck, HealthTest};
-pub use identity::{Identity, LABEL_COMPLETION_INDEX, PodNaming, object_uid, pod_uid};
+pub use identity::{Identity, LABEL_COMPLETION_INDEX, PodNaming, container_run_id, object_uid, pod_uid};
 pub use image_layout::ImageLayout;
 pub use image_mount::ImageMount;
 pub use image_pull::{ImagePullSpec, PullOptions, PullPolicy};

@@ -6,7 +6,7 @@
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_leader::volumes::deletion;
-use gantry_model::claim_volumes::{claim_of, original_name, released_key, volume_of, volume_of_resource};
+use gantry_model::claim_volumes::{claim_of, name_of_key, released_key, volume_of, volume_of_resource};
 use gantry_model::object::VolumeRecord;
 use gantry_model::resource::{Resource, format_amount};
 use gantry_model::{Bytes64, Name, QualifiedName, plural};
@@ -36,9 +36,6 @@ pub(super) const MUTABLE_FIELDS: [&str; 6] = [
     "storageClassName",
     "volumeAttributesClassName",
 ];
-
-/// The start of the name of a provisioned volume.
-const NAME_PREFIX: &str = "pvc-";
 
 /// The name of the volume, if it was provisioned for another claim. It is then the id in its released key, instead of the claim's uid.
 pub(super) const VOLUME_ID: &str = "status.volumeId";
@@ -77,14 +74,6 @@ pub(super) fn claim_of_record(state: &State, record: &VolumeRecord) -> Option<Va
 pub(super) fn volume_name(state: &State, record: &VolumeRecord) -> String {
     let key = claim_of_record(state, record).map(|claim| key_after_release(&claim, record));
     name_of_key(key.as_ref().unwrap_or(&record.key))
-}
-
-fn name_of_key(key: &str) -> String {
-    let id = key.strip_prefix(&released_key(original_name(key), ""));
-    match id.filter(|id| id.starts_with(NAME_PREFIX)) {
-        Some(name) => name.to_string(),
-        None => format!("{NAME_PREFIX}{}", uid::of_view(0, key)),
-    }
 }
 
 /// Returns the metadata that clients have written to the PersistentVolume of a record. Recovered data gets a new PersistentVolume, and

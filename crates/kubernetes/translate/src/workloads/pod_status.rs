@@ -378,7 +378,7 @@ impl Pod<'_> {
             "started": is_running && !observed.is_starting,
         });
         if observed.started_at.is_some() {
-            status.set("containerID", self.container_id(observed));
+            status.set("containerID", self.container_id(observed, observed.restarts));
         }
         let has_ended = observed.state == RunState::Terminated
             || observed.has_just_exited
@@ -387,12 +387,16 @@ impl Pod<'_> {
             status.set("state.terminated", terminated);
             if let Some(exit) = observed.earlier_exit {
                 let earlier = self.run(observed, observed.earlier_run_started_at, exit);
-                status.set("lastState.terminated", earlier);
+                status.set("lastState.terminated", self.with_previous_id(observed, earlier));
             }
             return status;
         }
         if let Some(exit) = observed.last_exit {
-            status.set("lastState.terminated", self.terminated(observed, exit));
+            let mut last = self.terminated(observed, exit);
+            if is_running {
+                last = self.with_previous_id(observed, last);
+            }
+            status.set("lastState.terminated", last);
         }
         match observed.started_at.filter(|_| is_running) {
             Some(at) => status.set("state.running.startedAt", format_time(at.0)),
@@ -426,11 +430,18 @@ impl Pod<'_> {
         status
     }
 
-    fn container_id(&self, observed: &ObservedContainer) -> String {
-        format!(
-            "gantry://{}",
-            self.spec.template.container_id(self.replica.id, &observed.name)
-        )
+    fn container_id(&self, observed: &ObservedContainer, restarts: u32) -> String {
+        let id = self.spec.template.container_id(self.replica.id, &observed.name);
+        format!("gantry://{}", gantry_model::spec::container_run_id(id, restarts))
+    }
+
+    /// Gives the state of a run that another has followed its own container ID.
+    fn with_previous_id(&self, observed: &ObservedContainer, mut state: Value) -> Value {
+        state.set(
+            "containerID",
+            self.container_id(observed, observed.restarts.saturating_sub(1)),
+        );
+        state
     }
 
     /// Returns the state of a container that has ended, unless no attempt was made to start it.
@@ -470,7 +481,7 @@ impl Pod<'_> {
         };
         let started_at = started_at.map(|at| format_time(at.0));
         let mut state = json!({"exitCode": exit.code, "reason": reason, "startedAt": started_at, "finishedAt": format_time(exit.at.0)});
-        state.set("containerID", self.container_id(observed));
+        state.set("containerID", self.container_id(observed, observed.restarts));
         state
     }
 }

@@ -144,6 +144,8 @@ pub struct LogPlan {
     pub files_max: u32,
     /// The receiver of a copy of each line.
     pub forward: Option<ForwardPlan>,
+    /// A file that gets a copy of each record, with the kubelet's rotation. Old files in its directory are deleted.
+    pub pod_log: Option<PathBuf>,
 }
 
 /// How lines are sent to journald or a syslog server.

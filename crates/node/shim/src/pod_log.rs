@@ -1,0 +1,104 @@
+//! The copy of a container's log for log shippers, which is rotated as by the kubelet: `0.log` becomes `0.log.20261123-103756`.
+//!
+//! It is a copy because shippers mount only `/var/log`, often without propagation, and that may be another file system.
+//! **Invariant:** a file is renamed at most once and never truncated, so a shipper that has it open reads every line once.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use nix::sys::statvfs::fstatvfs;
+
+/// The kubelet's default `containerLogMaxSize`. With a container's own, smaller limit, files could be gone before a shipper sees them.
+const FILE_BYTES_MAX: u64 = 10 << 20;
+/// The kubelet's default `containerLogMaxFiles`. Here it includes the files of earlier runs.
+const FILES_MAX: usize = 5;
+/// With less free space, only the current file is kept. The agent watches only the file system of its data directory.
+const FREE_BYTES_MIN: u64 = 512 << 20;
+
+/// The log of one run, in a directory that holds only the logs of its container.
+#[derive(Debug)]
+pub(crate) struct PodLog {
+    path: PathBuf,
+    file: File,
+    size: u64,
+}
+
+impl PodLog {
+    pub(crate) fn open(path: &Path) -> io::Result<Self> {
+        let file = OpenOptions::new().create(true).append(true).mode(0o640).open(path)?;
+        let log = Self {
+            path: path.to_path_buf(),
+            size: file.metadata()?.len(),
+            file,
+        };
+        log.delete_old_files();
+        Ok(log)
+    }
+
+    /// Appends a record, whose `time` is in RFC 3339. Drops it if that fails.
+    pub(crate) fn append(&mut self, time: &str, record: &[u8]) {
+        let has_room = self.size < FILE_BYTES_MAX || self.rotate(time).is_ok();
+        if has_room && self.file.write_all(record).is_ok() {
+            self.size += record.len() as u64;
+        }
+    }
+
+    fn rotate(&mut self, time: &str) -> io::Result<()> {
+        let precise = time.replace(['-', ':', 'Z'], "").replace('T', "-");
+        let seconds = precise.split('.').next().unwrap_or_default();
+        let mut rotated = self.path.with_extension(format!("log.{seconds}"));
+        if rotated.exists() {
+            rotated = self.path.with_extension(format!("log.{precise}"));
+        }
+        // Another program may have deleted the file.
+        if self.path.exists() {
+            fs::rename(&self.path, rotated)?;
+        }
+        *self = Self::open(&self.path)?;
+        Ok(())
+    }
+
+    fn delete_old_files(&self) {
+        let Some(dir) = self.path.parent() else { return };
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+        let mut old: Vec<_> = entries
+            .filter(|entry| entry.path() != self.path)
+            .filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path())))
+            .collect();
+        old.sort_unstable();
+        let kept = if self.is_disk_almost_full() { 0 } else { FILES_MAX - 1 };
+        for (_, path) in old.iter().rev().skip(kept) {
+            // The next rotation tries again.
+            let _ = fs::remove_file(path);
+        }
+    }
+
+    fn is_disk_almost_full(&self) -> bool {
+        fstatvfs(&self.file)
+            .is_ok_and(|disk| disk.blocks_available().saturating_mul(disk.fragment_size()) < FREE_BYTES_MIN)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rotations_within_a_second_overwrite_nothing_and_five_files_remain() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut log = PodLog::open(&dir.path().join("0.log")).unwrap();
+        let read = |name: &str| fs::read(dir.path().join(name)).unwrap();
+        for number in 0..5 {
+            log.append(&format!("2026-11-23T10:37:56.{number}Z"), &[number]);
+            log.size = FILE_BYTES_MAX;
+        }
+        assert_eq!(read("0.log.20261123-103756"), [0]);
+        assert_eq!(read("0.log.20261123-103756.2"), [1]);
+        assert_eq!(read("0.log"), [4]);
+
+        PodLog::open(&dir.path().join("1.log")).unwrap();
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), FILES_MAX);
+    }
+}

@@ -48,7 +48,7 @@ pub(super) enum Decision {
     /// Send this response.
     Reply(Vec<u8>),
     /// Forward the query.
-    Forward(Query),
+    Forward(Box<Query>),
 }
 
 /// A client's query for an alias.
@@ -313,7 +313,7 @@ fn forward(zone: &Zone, source: Ipv4Addr, mut query: Query) -> Decision {
     if let Some(DnsAction::Forward(servers)) = query.name().and_then(|name| zone.action_for(source, &name)) {
         query.stub_servers.clone_from(servers);
     }
-    Decision::Forward(query)
+    Decision::Forward(Box::new(query))
 }
 
 fn ptr_reply(query: &Query, name: &str) -> Vec<u8> {

@@ -151,6 +151,16 @@ impl<'a> Cursor<'a> {
         self.is_null() || (self.is_empty_text() && is_unset_if_empty(self.key()))
     }
 
+    /// Returns whether the value is empty, and so asks for nothing.
+    fn is_blank(&self) -> bool {
+        match &self.node.value {
+            Value::Null => true,
+            Value::Scalar(scalar) => scalar.text.is_empty(),
+            Value::List(items) => items.is_empty(),
+            Value::Map(entries) => entries.is_empty(),
+        }
+    }
+
     /// Returns whether the mapping that contains this value also has `key`.
     pub fn has_sibling(&self, key: &str) -> bool {
         self.parent.is_some_and(|parent| parent.node.get(key).is_some())
@@ -181,6 +191,7 @@ impl<'a> Cursor<'a> {
                 None => unknown(&entry),
                 Some((_, Support::Supported | Support::Silent)) => {}
                 Some(_) if entry.is_unset() => {}
+                Some((_, Support::Ignored(_))) if entry.is_blank() => {}
                 Some((_, Support::Ignored(reason))) => entry.warn_ignored(reason),
                 Some((name, Support::Unsupported(reason))) => {
                     entry.error_key(format!("'{name}' is not supported yet"), Some((*reason).to_string()));

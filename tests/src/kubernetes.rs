@@ -47,13 +47,22 @@ impl Kubernetes {
     /// Panics if the cluster does not become ready.
     #[must_use]
     pub fn start_as(shape: ClusterSpec) -> Option<Self> {
+        Self::start_with(|| Cluster::start(shape))
+    }
+
+    /// Like [`Self::start_as`], with the cluster that `start` returns.
+    ///
+    /// # Panics
+    /// Panics if the cluster issues no kubeconfig.
+    #[must_use]
+    pub fn start_with(start: impl FnOnce() -> Cluster) -> Option<Self> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let is_missing = |name: &&str| !std::env::split_paths(&path).any(|dir| dir.join(name).is_file());
         if let Some(name) = CLIENTS.into_iter().find(is_missing) {
             eprintln!("SKIP: {name} is not installed");
             return None;
         }
-        let kubernetes = Self(Cluster::start(shape));
+        let kubernetes = Self(start());
         let kubeconfig = kubernetes.gantry(&["kubeconfig"]).ok();
         std::fs::write(kubernetes.kubeconfig(), kubeconfig).expect("the kubeconfig can be written");
         Some(kubernetes)

@@ -10,6 +10,7 @@ mod clustered;
 mod compose;
 mod console;
 mod containers;
+mod csi;
 mod data;
 mod data_directories;
 mod dev;

@@ -23,6 +23,7 @@ volumes:
 const MACHINE_STATE: &str =
     "ip -br link | cut -d ' ' -f 1; ip -4 route; ip rule; nft list tables; find /sys/fs/cgroup -name 'gantry*'
     grep gantry /proc/mounts | grep -v 'overlay\\|cgroup' || true; ls -A /run/gantry 2>/dev/null || true
+    find /var/lib/kubelet/pods /var/log/pods /var/log/containers -mindepth 1 2>/dev/null || true
     ps -eo comm | grep -E 'gantry|exe|shim|sleep|httpd|nft' || true";
 
 const STOPS: &str = "busybox wget -qO- http://127.0.0.1:8080/stops";

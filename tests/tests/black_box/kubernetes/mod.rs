@@ -9,6 +9,7 @@ pub(crate) mod gateways;
 mod k9s;
 mod kubeconfig;
 mod manifests;
+mod node_agents;
 mod nodes;
 mod operator;
 mod webhooks;

@@ -153,7 +153,10 @@ impl KubeletDirs {
         created.map_err(|error| io_error("create", &path, &error))?;
         let stem = format!("{pod}_{namespace}_{container}-{id}");
         let link = format!("{}.log", truncate(&stem, LINK_STEM_BYTES_MAX));
-        set_link(&self.container_logs().join(link), &path)?;
+        // `/var/log` may have been emptied since the agent started.
+        let links = self.container_logs();
+        create_dir(&links).map_err(|error| io_error("create", &links, &error))?;
+        set_link(&links.join(link), &path)?;
         Ok(path)
     }
 

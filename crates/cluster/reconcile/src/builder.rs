@@ -632,6 +632,7 @@ impl<'a> PlanBuilder<'a> {
         if volumes_on.is_empty() {
             let previous = replica.extra.predecessors.first();
             let home = previous.and_then(|id| self.view.state.replica(*id)?.node);
+            let home = crate::csi_placement::preferred_node(self.view.state, spec, replica).or(home);
             volumes_on.extend(home.filter(|node| !avoid.contains(node)));
         }
         let request = Request {

@@ -7,7 +7,7 @@ use gantry_state::State;
 
 use crate::budget::Budget;
 use crate::names::display_name;
-use crate::{global, moves, remedies, volumes};
+use crate::{csi_placement, global, moves, remedies, volumes};
 
 /// A replica that holds resources of the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,9 +47,16 @@ pub fn remaining(state: &State, node: NodeId) -> Vec<RemainingReplica> {
             .map(|_| volumes::keys_of(state, replica))
             .unwrap_or_default();
         let own = data.iter().find(|volume| keys.contains(&volume.key));
-        let stays = pinned.is_some() && own.is_none_or(|volume| volume.stays);
+        let mut stays = pinned.is_some() && own.is_none_or(|volume| volume.stays);
         if own.is_some() && !stays {
             pinned = Some(("it moves with its volumes".to_string(), Hint::default()));
+        }
+        if !down && may_be_needed_driver(state, replica) {
+            stays = csi_placement::has_pinned_user(state, node);
+            pinned = Some((
+                "it stops once the node has unmounted its CSI volumes".to_string(),
+                Hint::default(),
+            ));
         }
         let (reason, hint) = pinned.unwrap_or_else(|| match replica.desired {
             _ if down => ("its node is down and cannot stop it".to_string(), Hint::default()),
@@ -68,6 +75,13 @@ pub fn remaining(state: &State, node: NodeId) -> Vec<RemainingReplica> {
         }
     };
     left.into_iter().map(describe).collect()
+}
+
+fn may_be_needed_driver(state: &State, replica: &Replica) -> bool {
+    let Slot::Node(node) = replica.slot else { return false };
+    let found = state.service(replica.service).zip(state.node(node));
+    replica.is_active()
+        && found.is_some_and(|(service, node)| csi_placement::may_serve_volumes(state, &service.spec, node))
 }
 
 fn stopping(replica: &Replica) -> String {

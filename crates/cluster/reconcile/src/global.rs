@@ -11,7 +11,7 @@ use gantry_scheduler::{eligible, may_stay};
 use gantry_state::State;
 
 use crate::plan::DesiredSlots;
-use crate::volumes;
+use crate::{csi_placement, volumes};
 
 /// Returns the nodes that should run the service, in ID order.
 pub(crate) fn slots(state: &State, service: &Service) -> DesiredSlots {
@@ -37,7 +37,9 @@ pub(crate) fn slots(state: &State, service: &Service) -> DesiredSlots {
                 wanted.frozen.insert(Slot::Node(node.id));
             }
             (NodeStatus::Ready, Availability::Drain)
-                if !service.spec.mode.is_job() && is_still_draining(state, node.id) =>
+                if !service.spec.mode.is_job()
+                    && (is_still_draining(state, node.id)
+                        || csi_placement::may_serve_volumes(state, &service.spec, node)) =>
             {
                 wanted.frozen.insert(Slot::Node(node.id));
             }

@@ -32,6 +32,7 @@ pub mod claims;
 mod convergence;
 pub mod copies;
 mod cron;
+mod csi_placement;
 mod deadlines;
 mod degraded;
 mod delete;

@@ -117,11 +117,12 @@ pub struct DrainedVolume {
     pub stays: bool,
 }
 
-/// Returns the data that a drain has yet to move off the node; nothing if the drain keeps volumes.
+/// Returns the data that a drain has yet to move off the node, unless it keeps volumes, and the volumes to detach.
 #[must_use]
 pub fn left_to_drain(state: &State, node: NodeId) -> Vec<DrainedVolume> {
+    let attached = crate::csi_placement::left_to_detach(state, node);
     if !state.node(node).is_some_and(is_evacuating) {
-        return Vec::new();
+        return attached;
     }
     let left = |record: &VolumeRecord| {
         let last = state
@@ -151,5 +152,9 @@ pub fn left_to_drain(state: &State, node: NodeId) -> Vec<DrainedVolume> {
         .filter(is_leaving)
         .flat_map(|volume_move| &volume_move.keys);
     let leaving = leaving.filter_map(|key| state.volume(key));
-    volumes_to_drain(state, node).chain(leaving).map(left).collect()
+    volumes_to_drain(state, node)
+        .chain(leaving)
+        .map(left)
+        .chain(attached)
+        .collect()
 }

@@ -8,13 +8,13 @@ use gantry_model::claim_volumes::{claim_of, resource_of};
 use gantry_model::explain::{Explanation, WaitReason};
 use gantry_model::object::{Node, Replica, Service, Slot, VolumeRecord};
 use gantry_model::resource::{ClaimSettings, ResourceKey, StaticClaim};
-use gantry_model::spec::ServiceSpec;
+use gantry_model::spec::{ServiceSpec, VOLUME_SLOT};
 use gantry_model::{Remedy, ReplicaId, hint};
 use gantry_scheduler::{VolumeDemand, satisfies_any};
 use gantry_state::{Key, Precondition, State, VolumeClaim};
 
 use crate::names::display_name;
-use crate::{released, volumes};
+use crate::{csi_placement, released, volumes};
 
 /// Explains that a claim that all pods of a service name does not exist.
 pub(crate) fn service_gate(state: &State, service: &Service) -> Option<Explanation> {
@@ -35,7 +35,8 @@ pub(crate) fn slot_gate(state: &State, pod: (&Service, &ServiceSpec), slot: Slot
         let key = resource_of(&volume)?;
         deletion_gate(state, &key)
             .or_else(|| static_gate(state.static_claim(&volume)?, &key.name))
-            .or_else(|| share_gate(state, spec, &volume, &key.name))
+            .or_else(|| type_gate(state, pod, slot, &volume, &key.name))
+            .or_else(|| mode_gate(state, &volume, wants_block(spec, slot, &volume), &key.name))
             .or_else(|| exclusive_gate(state, service, &volume, &key.name))
     };
     let of_provisioned =
@@ -71,7 +72,9 @@ pub(crate) fn ephemeral_gate(state: &State, spec: &ServiceSpec, replica: Replica
             let summary = format!("waiting for a node to remove or rename an earlier volume for claim {name:?}");
             return wait(summary, "");
         }
-        deletion_gate(state, key).or_else(|| static_gate(state.static_claim(&volume)?, name))
+        deletion_gate(state, key)
+            .or_else(|| static_gate(state.static_claim(&volume)?, name))
+            .or_else(|| mode_gate(state, &volume, wants_block(spec, slot, claim.placeholder), name))
     })
 }
 
@@ -118,13 +121,36 @@ fn static_gate(claim: &StaticClaim, name: &str) -> Option<Explanation> {
     Some(Explanation::new(WaitReason::Claim, reason, hint))
 }
 
-/// Whether a volume is node-local decides how its pods are updated and fenced, so the spec must agree with the claim. The claims of a
-/// template can differ from each other, and all count as node-local.
-fn share_gate(state: &State, spec: &ServiceSpec, volume: &str, name: &str) -> Option<Explanation> {
-    let mut mounts = spec.containers().flat_map(|container| &container.mounts);
-    let is_share = state.claim_settings(volume).is_some_and(ClaimSettings::is_file_share)
-        && mounts.any(|mount| mount.kind.node_name() == Some(volume));
-    (is_share != spec.is_file_share(volume)).then(|| {
+/// Whether a volume is node-local decides how its pods are updated and fenced, so the spec must agree with the claim. If the claims of a
+/// template differ from each other, all count as node-local.
+fn type_gate(
+    state: &State,
+    (service, spec): (&Service, &ServiceSpec),
+    slot: Slot,
+    volume: &str,
+    name: &str,
+) -> Option<Explanation> {
+    let mounts = spec.containers().flat_map(|container| &container.mounts);
+    let mut names = mounts.filter_map(|mount| mount.kind.node_name());
+    let mounted = names.find(|mounted| slot.volume_name(mounted) == volume)?;
+    let is_csi = state.csi_volume(volume).is_some();
+    if spec.is_attached_volume(mounted) {
+        return (!is_csi).then(|| {
+            Explanation::new(
+                WaitReason::Claim,
+                format!("persistentvolumeclaim {name:?} is not bound to the volume of a CSI driver"),
+                "if this lasts, create the claim again with the storage class of a CSI driver",
+            )
+        });
+    }
+    let is_outdated = if mounted.contains(VOLUME_SLOT) {
+        // The spec of running pods is not updated.
+        is_csi && !state.replicas_of(service.id).any(Replica::holds_resources) && state.needs_attachment(spec, mounted)
+    } else {
+        let is_share = state.claim_settings(volume).is_some_and(ClaimSettings::is_file_share);
+        is_share != spec.is_file_share(volume) || (is_csi && !is_share)
+    };
+    is_outdated.then(|| {
         Explanation::new(
             WaitReason::Claim,
             format!("persistentvolumeclaim {name:?} has got a volume of another type"),
@@ -133,9 +159,37 @@ fn share_gate(state: &State, spec: &ServiceSpec, volume: &str, name: &str) -> Op
     })
 }
 
+fn wants_block(spec: &ServiceSpec, slot: Slot, volume: &str) -> bool {
+    let mut accesses = spec.placement.claim_access.iter();
+    accesses.any(|access| access.is_block && slot.volume_name(&access.volume) == volume)
+}
+
+/// A raw block device cannot be mounted, and a file system is no device.
+fn mode_gate(state: &State, volume: &str, needs_device: bool, name: &str) -> Option<Explanation> {
+    let is_block = state.csi_volume(volume).is_some_and(|volume| volume.is_block);
+    let (mode, list) = match is_block {
+        true => ("Block", "volumeDevices"),
+        false => ("Filesystem", "volumeMounts"),
+    };
+    (is_block != needs_device).then(|| {
+        Explanation::new(
+            WaitReason::Claim,
+            format!("persistentvolumeclaim {name:?} has the volumeMode {mode}"),
+            format!("list it under the container's {list}, or use another claim"),
+        )
+    })
+}
+
 fn exclusive_gate(state: &State, service: &Service, volume: &str, name: &str) -> Option<Explanation> {
     state.claim_settings(volume).filter(|settings| settings.is_exclusive)?;
-    let holder = display_name(state, state.claim_holder(&service.namespace, volume)?);
+    let holder = match state.csi_volume(volume) {
+        // The attachment keeps the successor of an evicted replica waiting until its unreachable node has lost the volume.
+        Some(csi) => state
+            .csi_users(&csi.id)
+            .find(|user| user.is_active() || user.node.is_some_and(|node| state.is_ready(node))),
+        None => state.claim_holder(&service.namespace, volume),
+    };
+    let holder = display_name(state, holder?);
     Some(Explanation::new(
         WaitReason::Claim,
         format!("persistentvolumeclaim {name:?} with the access mode ReadWriteOncePod is in use by {holder}"),
@@ -145,6 +199,7 @@ fn exclusive_gate(state: &State, service: &Service, volume: &str, name: &str) ->
 
 /// Adds what a replica's claims require to the demand of its slot's node-local data.
 pub(crate) fn restrict(state: &State, spec: &ServiceSpec, replica: &Replica, demand: &mut VolumeDemand) {
+    csi_placement::restrict(state, spec, replica, demand);
     for claim in spec.ephemeral_claims(replica.id, replica.slot) {
         let home = state.volume_node(&claim.volume);
         let occupied = released::occupied_nodes(state, &claim.volume);

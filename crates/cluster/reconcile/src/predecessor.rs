@@ -39,7 +39,9 @@ pub(crate) fn successors<'a>(state: &'a State, old: &'a Service) -> impl Iterato
 pub(crate) fn has_identity(service: &Service) -> bool {
     let spec = &service.spec;
     let has_stable_names = spec.stateful.is_some() && spec.template.identity.naming.is_some();
-    has_stable_names || (spec.behavior.claimed_volumes() && spec.has_local_data())
+    has_stable_names
+        || !spec.placement.attached_volumes.is_empty()
+        || (spec.behavior.claimed_volumes() && spec.has_local_data())
 }
 
 fn precedes(old: &Service, new: &Service) -> bool {
@@ -48,7 +50,9 @@ fn precedes(old: &Service, new: &Service) -> bool {
     }
     let [old_names, new_names] = [old, new].map(|revision| &revision.spec.template.identity.naming);
     let mut volumes = old.spec.local_volumes(&old.namespace);
-    (old.spec.stateful.is_some() && old_names == new_names)
+    let mut attached = old.spec.placement.attached_volumes.iter();
+    (old.spec.stateful.is_some() && old_names.is_some() && old_names == new_names)
+        || attached.any(|volume| new.spec.is_attached_volume(volume))
         || volumes.any(|volume| new.spec.local_volumes(&new.namespace).any(|other| other == volume))
 }
 

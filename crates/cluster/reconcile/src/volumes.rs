@@ -31,7 +31,7 @@ use gantry_model::{ByteSize, Hint, MilliCpu, NodeId, Remedy, ServiceId, hint};
 use gantry_scheduler::{VolumeDemand, eligible, may_stay, meets_constraints};
 use gantry_state::{State, VolumeClaim};
 
-use crate::{copies, joins, released};
+use crate::{copies, csi_placement, joins, released};
 pub use conflicts::check_volumes;
 
 /// The opt-out that messages recommend.
@@ -359,6 +359,9 @@ fn is_pinned_by_group(state: &State, service: &Service, spec: &ServiceSpec) -> b
 
 /// Why a replica that is not pinned must follow a shared volume to another node.
 pub(crate) fn moved_away(state: &State, replica: &Replica, spec: &ServiceSpec) -> Option<String> {
+    if let Some(reason) = csi_placement::held_elsewhere(state, replica) {
+        return Some(reason);
+    }
     let has_data = spec.has_local_data();
     if (has_data && spec.is_pinned()) || spec.mode.is_job() {
         return None;
@@ -425,6 +428,7 @@ pub(crate) fn demand(
         is_successor: required.is_some() && required == previous_node,
         is_resuming: false,
         description: describe_slot(&own, spec),
+        csi: None,
     };
     (Vec::from_iter(preferred), demand)
 }

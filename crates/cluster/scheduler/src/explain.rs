@@ -49,7 +49,11 @@ impl SchedulerCache {
             return explanation;
         }
         let mut filter_failures = self.filter_failures(ctx);
-        let pinned = ctx.volumes_allow.as_deref().filter(|nodes| nodes.len() == 1);
+        let may_be_pinned = ctx.request.volumes.csi.is_none() || ctx.request.spec.is_pinned();
+        let pinned = ctx
+            .volumes_allow
+            .as_deref()
+            .filter(|nodes| nodes.len() == 1 && may_be_pinned);
         filter_failures.retain(|(number, _)| pinned.is_none_or(|nodes| nodes.contains(number)));
         let mut groups: Vec<FailureGroup<'_>> = Vec::new();
         for (number, filter_failure) in filter_failures {
@@ -203,6 +207,15 @@ fn explain_pinned(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> Expl
     }
 }
 
+fn volume_reason(does: &str, ctx: &SchedulingContext<'_>) -> String {
+    let obstacles = ctx.request.volumes.csi.iter().flat_map(|csi| &csi.obstacles);
+    let obstacles: Vec<&str> = obstacles.map(String::as_str).collect();
+    match obstacles.is_empty() {
+        true => format!("{does} not have the slot's volumes, or does not suit all of their users"),
+        false => format!("cannot mount its volumes ({})", obstacles.join(", or ")),
+    }
+}
+
 /// Returns the most common failure. A constraint is chosen only if nothing else fails on the nodes that it allows.
 fn most_helpful<'g, 'a>(groups: &'g [FailureGroup<'a>]) -> Option<&'g FailureGroup<'a>> {
     let is_meant = |group: &&FailureGroup<'_>| {
@@ -283,7 +296,7 @@ fn reason_with(verbs: Verbs, group: &FailureGroup<'_>, ctx: &SchedulingContext<'
         FilterFailure::Volume if ctx.request.spec.external_joins().next().is_some() => {
             format!("{does} not have {}", ctx.request.volumes.description)
         }
-        FilterFailure::Volume => format!("{does} not have the slot's volumes, or does not suit all of their users"),
+        FilterFailure::Volume => volume_reason(does, ctx),
         FilterFailure::ServiceAffinity(index) => affinity_reason(verbs, *index, ctx),
         FilterFailure::LabelSpread(index) => {
             let name = ctx.affinity_terms.get(*index).map_or("", |term| term.name.as_str());

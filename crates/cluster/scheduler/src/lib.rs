@@ -66,7 +66,7 @@ pub use packing::Backlog;
 pub use place::{Binding, Decision, ExplanationCache, PlacementReason, ScoringRule};
 pub use preempt::Preemption;
 pub use rebalance::RebalanceTarget;
-pub use request::{Request, VolumeDemand};
+pub use request::{AttachLimit, CsiDemand, Request, VolumeDemand};
 pub use what_if::{Headroom, NodeRemovalImpact};
 
 /// The index of a node within one cache.

@@ -126,7 +126,9 @@ fn check_spec(state: &State, spec: &ServiceSpec) -> Result<(), Immovable> {
         Err(Immovable::Gang)
     } else if spec.stateful.is_some() || spec.behavior.unique_slots {
         Err(Immovable::Stateful)
-    } else if spec.has_local_data() && placement.volumes != VolumeRule::Ignore {
+    } else if (spec.has_local_data() && placement.volumes != VolumeRule::Ignore)
+        || !placement.attached_volumes.is_empty()
+    {
         Err(Immovable::LocalData)
     } else if !has_opted_in && has_temporary_volume(state, spec) {
         Err(Immovable::SharedVolume)

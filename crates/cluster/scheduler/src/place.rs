@@ -230,7 +230,7 @@ impl SchedulerCache {
             let like = rest.iter().take_while(|other| same_group(first, other)).count();
             let (group, later) = rest.split_at(like);
             let batch = BatchContext { now, demand };
-            if first.volumes.keys.is_empty() {
+            if first.volumes.is_independent() {
                 refused = self.place_group(group, batch, search, refused, &mut decided);
             } else {
                 self.place_group(&[&bindings.narrow(first, self)], batch, search, None, &mut decided);
@@ -496,6 +496,6 @@ fn same_group(first: &Request, two: &Request) -> bool {
         && first.volumes_on == two.volumes_on
         && first.prepared_on == two.prepared_on
         && first.volumes == two.volumes
-        && first.volumes.keys.is_empty()
+        && first.volumes.is_independent()
         || std::ptr::eq(first, two)
 }

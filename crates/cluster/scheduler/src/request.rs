@@ -1,5 +1,6 @@
 //! What the scheduler is asked to place.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use gantry_model::object::Slot;
@@ -55,4 +56,41 @@ pub struct VolumeDemand {
     pub is_resuming: bool,
     /// For messages: `volume shop_data`.
     pub description: String,
+    /// Set if the replica has volumes of CSI drivers. `nodes` already reflects the stored state of those.
+    pub csi: Option<Box<CsiDemand>>,
+}
+
+impl VolumeDemand {
+    /// Whether the other placements of a batch leave it unchanged.
+    pub(crate) fn is_independent(&self) -> bool {
+        self.keys.is_empty() && self.csi.as_ref().is_none_or(|csi| csi.limits.is_empty())
+    }
+}
+
+/// What the scheduler needs to know about a replica's CSI volumes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct CsiDemand {
+    /// Why nodes are not acceptable: `driver disk.example.com is not registered`.
+    pub obstacles: BTreeSet<String>,
+    /// The limits of the nodes that have any.
+    pub limits: BTreeMap<NodeId, Vec<AttachLimit>>,
+}
+
+/// The room that a node has for the volumes of one driver.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AttachLimit {
+    /// The name of the driver.
+    pub driver: String,
+    /// How many more volumes the node can have.
+    pub free: usize,
+    /// Identifies the replica's volumes that the node does not have yet.
+    pub added: BTreeSet<String>,
+}
+
+impl AttachLimit {
+    /// Describes that the limit is reached.
+    #[must_use]
+    pub fn obstacle(&self) -> String {
+        format!("the volume limit of driver {} is reached", self.driver)
+    }
 }

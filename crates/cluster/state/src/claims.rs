@@ -1,10 +1,10 @@
 //! The PersistentVolumeClaims that have settings, and the replicas that mount claims. A claim is identified by the name of its volume.
 
-use gantry_model::claim_volumes::EphemeralClaim;
+use gantry_model::claim_volumes::{EphemeralClaim, resource_of};
 use gantry_model::object::{Replica, Slot};
 use gantry_model::resource::{ClaimSettings, StaticClaim};
-use gantry_model::spec::{MountKind, ServiceSpec, SubmittedVolume};
-use gantry_model::{Name, ReplicaId};
+use gantry_model::spec::{MountKind, ServiceSpec, SubmittedVolume, VOLUME_SLOT};
+use gantry_model::{Name, NodeId, ReplicaId};
 
 use crate::State;
 
@@ -44,6 +44,52 @@ impl State {
             csi: claim.csi.clone(),
             replaces,
         })
+    }
+
+    /// Whether the name in a mount belongs among a spec's attached volumes. A template does if one of its claims has a CSI volume,
+    /// and none has a volume of another type.
+    #[must_use]
+    pub fn needs_attachment(&self, spec: &ServiceSpec, name: &str) -> bool {
+        if !name.contains(VOLUME_SLOT) {
+            return self.csi_volume(name).is_some()
+                && !self.claim_settings(name).is_some_and(ClaimSettings::is_file_share);
+        }
+        if self.indexes.claim_settings.is_empty() {
+            return false;
+        }
+        let first = spec.first_slot().index().unwrap_or(1);
+        let count = spec.mode.slots().unwrap_or(1).max(1);
+        let mut has_csi_volume = false;
+        for index in first..first.saturating_add(count) {
+            let volume = Slot::Index(index).volume_name(name);
+            let has_other_type = match self.static_claim(&volume) {
+                Some(claim) => claim.source.is_some() && claim.csi.is_none(),
+                None => resource_of(&volume).is_some_and(|key| self.resource(&key).is_some()),
+            };
+            if has_other_type {
+                return false;
+            }
+            has_csi_volume |= self.csi_volume(&volume).is_some();
+        }
+        has_csi_volume
+    }
+
+    /// Whether a provisioner has a CSIDriver object, or is registered on a node.
+    #[must_use]
+    pub fn is_csi_driver(&self, name: &str) -> bool {
+        self.resource(&Self::csi_driver_key(name)).is_some()
+            || self.nodes().any(|node| node.facts.csi.drivers.contains_key(name))
+    }
+
+    /// The node that needs the CSI volume of a claim for an unfinished restore or a running backup.
+    #[must_use]
+    pub fn csi_maintenance_node(&self, claim: &str) -> Option<NodeId> {
+        let node = self.node(self.volume(claim)?.node)?;
+        let is_restoring = self.move_of(claim).is_some_and(|restore| !restore.phase.has_outcome());
+        let is_backing_up = self.is_ready(node.id)
+            && node.facts.volume_backups.contains_key(claim)
+            && self.csi_attachment(&self.csi_volume(claim)?.id, node.id).is_some();
+        (is_restoring || is_backing_up).then_some(node.id)
     }
 
     /// The replica that a claim was created for, if it is that of an ephemeral volume. The replica may be gone.

@@ -213,7 +213,10 @@ impl State {
         let mut claims = Vec::new();
         for (kind, template) in spec.local_data(&service.namespace) {
             let name = slot.volume_name(&template);
-            if is_located_by_affinity(submitted, &name) {
+            let is_csi = submitted
+                .iter()
+                .any(|volume| volume.csi.is_some() && volume.replaces == name);
+            if is_csi || is_located_by_affinity(submitted, &name) {
                 continue;
             }
             let key = match kind {

@@ -77,6 +77,9 @@ impl<'a> Status<'a> {
             Availability::Drain if state.replicas_on(node.id).any(Replica::holds_resources) => {
                 Self::new(Progressing, "draining", "its replicas are moving to other nodes")
             }
+            Availability::Drain if state.csi_attachments_on(node.id).next().is_some() => {
+                Self::new(Progressing, "draining", "its volumes are being detached")
+            }
             Availability::Drain => Self::new(Inactive, "drained", "it runs no replicas"),
         }
     }

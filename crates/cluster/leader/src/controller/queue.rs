@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use gantry_model::csi::{CsiAttachment, CsiPhase};
 use gantry_model::explain::Explanation;
 use gantry_model::object::{Availability, NodeFacts, Replica, Rollout, Service, VolumeRecord};
 use gantry_model::phase::Desired;
@@ -117,6 +118,7 @@ impl Work {
                     Object::Replica(replica) => self.note_replica(state, replica, change.revision),
                     Object::Volume(volume) => self.note_volume(state, volume, change),
                     Object::VolumeMove(record) => self.note_move(state, record),
+                    Object::CsiAttachment(attachment) => self.note_attachment(state, attachment),
                     Object::Resource(resource) => {
                         self.note_claim(state, change);
                         self.note_deleted_owner(state, resource);
@@ -132,7 +134,6 @@ impl Work {
                     | Object::Channel(_)
                     | Object::Token(_)
                     | Object::BackupSeries(_)
-                    | Object::CsiAttachment(_)
                     | Object::Release(_)
                     | Object::RecoverableVolume(_)
                     | Object::Registry(_) => {}
@@ -318,6 +319,14 @@ impl Work {
             .extend(deletion::users(state, volume).iter().map(|service| service.id));
         let owner = state.claim_owner(volume).and_then(|id| state.replica(id));
         self.dirty.extend(owner.map(|replica| replica.service));
+    }
+
+    /// A detach makes room under its node's limit, and lets the driver leave a drained node.
+    fn note_attachment(&mut self, state: &State, attachment: &CsiAttachment) {
+        self.note_users(state, &attachment.volume.claim);
+        if attachment.phase >= CsiPhase::Releasing {
+            self.note_capacity_change();
+        }
     }
 
     /// Data that moves or is released affects the replicas that wait for it and those that must follow it.

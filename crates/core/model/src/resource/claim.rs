@@ -39,6 +39,9 @@ pub struct StaticClaim {
     pub awaits_consumer: bool,
     /// What an unbound claim waits for, or why its volume cannot be mounted, and the remedy.
     pub hint: String,
+    /// The provisioner of an unbound claim's class.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub provisioner: Option<String>,
     /// Set if a CSI driver provides the volume. `source` is then the claim's own volume, which no node creates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub csi: Option<Box<crate::csi::CsiVolume>>,

@@ -79,13 +79,22 @@ pub(super) fn check_service(at: Field<'_>, spec: &ServiceSpec) {
     at.encoded(spec, SPEC_BYTES_MAX);
 }
 
-/// The state lists a service among the users of its file shares, so it must not name a volume that no mount is checked for.
+/// The state lists a service among the users of its file shares and attached volumes,
+/// so it must not name a volume that no mount is checked for.
 fn file_shares(at: Field<'_>, spec: &ServiceSpec) {
     let claimed: BTreeSet<String> = spec.claimed_volumes(Slot::Index(1)).collect();
     at.key("file_shares")
         .list(&spec.placement.file_shares, ITEMS_MAX, |at, share| {
             if !claimed.contains(share) {
                 at.reject("must be the volume of a claim that a container mounts");
+            }
+        });
+    at.key("attached_volumes")
+        .list(&spec.placement.attached_volumes, ITEMS_MAX, |at, volume| {
+            let mut mounts = spec.containers().flat_map(|container| &container.mounts);
+            let is_mounted = mounts.any(|mount| mount.kind.node_name() == Some(volume.as_str()));
+            if !is_mounted || !claimed.contains(&Slot::Index(1).volume_name(volume)) || spec.is_file_share(volume) {
+                at.reject("must be the volume of a claim that a container mounts, and no file share");
             }
         });
 }

@@ -69,6 +69,10 @@ fn each_violation_names_its_field() {
             json!({ "placement": { "file_shares": ["bank_data"] } }),
             "placement.file_shares[0]",
         ),
+        (
+            json!({ "placement": { "attached_volumes": ["bank_PVC.data"] } }),
+            "placement.attached_volumes[0]",
+        ),
         (json!({ "job": { "ttl": u64::MAX } }), "job.ttl"),
         (json!({ "restart_generation": u64::MAX }), "restart_generation"),
         (port(0, None, "tcp"), "ports[0].published"),

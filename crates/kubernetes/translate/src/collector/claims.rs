@@ -20,7 +20,8 @@ use crate::{DeleteOptions, ObjectKey, document, storage, uid, verbs};
 pub(super) fn manage(state: &State, batch: &mut Batch<'_>, ask: &dyn Fn(Check) -> Verdict) {
     let sets = state
         .services_with_data()
-        .filter(|service| service.spec.stateful.is_some() && !service.deleting && service.spec.has_local_data());
+        .filter(|service| service.spec.stateful.is_some() && service.spec.behavior.unique_slots && !service.deleting)
+        .filter(|service| service.spec.has_local_data() || !service.spec.placement.attached_volumes.is_empty());
     for service in sets {
         let namespace = service.namespace.as_str();
         let owner = service.managing_owner();

@@ -12,7 +12,7 @@ use gantry_scheduler::satisfies_any;
 use gantry_state::State;
 use serde_json::Value;
 
-use super::{CLAIM, binding, class_of, mounts, pending, policies, static_of};
+use super::{CLAIM, binding, capacity, class_of, mounts, pending, policies, static_of};
 use crate::{ObjectKey, Write, document};
 
 /// A claim that waits for its first pod.
@@ -22,6 +22,18 @@ struct WaitingClaim {
     candidates: Vec<(String, Vec<ConstraintSet>)>,
     /// The nodes on which its class can provision a volume, if it can at all.
     topologies: Option<Vec<ConstraintSet>>,
+    /// The nodes with room for it, if its driver reports that.
+    with_room: Option<Vec<ConstraintSet>>,
+}
+
+impl WaitingClaim {
+    fn can_be_provisioned_on(&self, node: &Node) -> bool {
+        self.topologies.as_ref().is_some_and(|sets| satisfies_any(node, sets))
+            && self
+                .with_room
+                .as_ref()
+                .is_none_or(|sets| !sets.is_empty() && satisfies_any(node, sets))
+    }
 }
 
 /// Reads the claims, the smallest first; `None` if one no longer waits.
@@ -36,6 +48,7 @@ fn read(state: &State, volumes: &[Value], keys: &[ResourceKey]) -> Option<Vec<Wa
         claims.push(WaitingClaim {
             candidates,
             topologies: mounts::topologies(&class).filter(|_| pending::can_provision(&class, &claim)),
+            with_room: capacity::with_room(state, &class, &claim),
             claim,
         });
     }
@@ -54,12 +67,7 @@ fn choose<'a>(claims: &'a [WaitingClaim], node: &Node) -> Option<Vec<Option<&'a 
         let volume = here
             .map(|(name, _)| name.as_str())
             .find(|name| !chosen.contains(&Some(*name)));
-        if volume.is_none()
-            && !waiting
-                .topologies
-                .as_ref()
-                .is_some_and(|sets| satisfies_any(node, sets))
-        {
+        if volume.is_none() && !waiting.can_be_provisioned_on(node) {
             return None;
         }
         chosen.push(volume);

@@ -4,6 +4,7 @@
 //! Out of scope: placement, which follows the native volume.
 
 mod binding;
+mod capacity;
 mod claims;
 mod first_consumers;
 mod mounts;

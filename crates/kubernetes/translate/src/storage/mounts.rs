@@ -129,17 +129,36 @@ fn file_shares(state: &State, stored: Option<&ServiceSpec>, spec: &ServiceSpec) 
     shares
 }
 
-/// Lists the file shares in a newly translated spec. Only [`update_shares`] changes those of the `stored` one, because a changed spec
-/// would replace pods and run a job again.
+/// Like [`file_shares`], for the attached volumes.
+fn attached_volumes(state: &State, stored: Option<&ServiceSpec>, spec: &ServiceSpec) -> Vec<String> {
+    let is_attached = |volume: &&str| match stored.filter(|stored| volume_names(stored).any(|name| name == *volume)) {
+        Some(stored) => stored.is_attached_volume(volume),
+        None => state.needs_attachment(spec, volume),
+    };
+    let mut attached: Vec<String> = volume_names(spec).filter(is_attached).map(String::from).collect();
+    attached.sort();
+    attached.dedup();
+    attached
+}
+
+/// Lists the file shares and attached volumes in a newly translated spec. Only [`update_shares`] changes those of the `stored` one,
+/// because a changed spec would replace pods and run a job again.
 pub(crate) fn mark_file_shares(state: &State, stored: Option<&ServiceSpec>, spec: &mut ServiceSpec) {
     spec.placement.file_shares = file_shares(state, stored, spec);
+    let attached = attached_volumes(state, stored, spec);
+    if attached != spec.placement.attached_volumes {
+        spec.placement.attached_volumes = attached;
+        crate::workloads::update_lease(spec);
+    }
 }
 
 fn is_outdated(state: &State, spec: &ServiceSpec) -> bool {
-    spec.behavior.claimed_volumes() && file_shares(state, None, spec) != spec.placement.file_shares
+    spec.behavior.claimed_volumes()
+        && (file_shares(state, None, spec) != spec.placement.file_shares
+            || attached_volumes(state, None, spec) != spec.placement.attached_volumes)
 }
 
-/// Returns whether a claim of the service has become a file share, or is none any more.
+/// Returns whether a claim of the service has become a file share or an attached volume, or is none any more.
 pub(crate) fn has_outdated_shares(state: &State, service: &Service) -> bool {
     volume_names(&service.spec).next().is_some()
         && state

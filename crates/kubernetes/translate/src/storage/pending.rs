@@ -118,7 +118,10 @@ pub(super) fn explain(state: &State, claim: &Value) -> (Reason, String) {
             Reason::WaitForFirstConsumer,
             match can_provision(&class, claim) {
                 true => {
-                    "waiting for first consumer to be created before binding: its pod must fit on a node".to_string()
+                    let needs = super::capacity::requirement(state, &class);
+                    format!(
+                        "waiting for first consumer to be created before binding: its pod must fit on a node{needs}"
+                    )
                 }
                 false => format!(
                     "waiting for first consumer to be created before binding: on a node that fits its pod, {remedy}"
@@ -151,6 +154,7 @@ pub(super) fn show_unbound(state: &State, claim: &mut Value) {
     if settings.volume.is_none() {
         let (reason, hint) = explain(state, claim);
         settings.hint = hint;
+        settings.provisioner = class_of(state, claim).at("provisioner").as_str().map(String::from);
         settings.awaits_consumer = reason == Reason::WaitForFirstConsumer;
         settings.nodes = selected_node(claim).and_then(mounts::only_node).unwrap_or_default();
         if reason == Reason::ExternalProvisioning {

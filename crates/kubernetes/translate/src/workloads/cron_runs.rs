@@ -149,6 +149,10 @@ fn set_template(write: &mut Write<'_>, job: &Workload<'_>, spec: &mut ServiceSpe
         digest.clone_from(pinned);
     }
     changed.placement.file_shares.clone_from(&spec.placement.file_shares);
+    changed
+        .placement
+        .attached_volumes
+        .clone_from(&spec.placement.attached_volumes);
     spec.template = changed.template;
     spec.placement = changed.placement;
     spec.source = changed.source;

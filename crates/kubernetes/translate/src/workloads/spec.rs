@@ -231,6 +231,19 @@ pub(super) fn wants_lease(template: &Value) -> bool {
     })
 }
 
+/// Gives interchangeable pods the lease that they ask for while they have an attached volume. Otherwise they are replaced without one.
+pub(crate) fn update_lease(spec: &mut ServiceSpec) {
+    if spec.behavior.unique_slots || !matches!(spec.mode, Mode::Replicated { .. }) {
+        return;
+    }
+    let is_leased =
+        !spec.placement.attached_volumes.is_empty() && template::of_pods(spec).is_some_and(|pods| wants_lease(&pods));
+    spec.stateful = is_leased.then_some(Stateful {
+        start: StartOrder::Parallel,
+        exclusive: true,
+    });
+}
+
 /// Returns `current` with the images of `new`, if it has a pod template.
 fn with_images(current: &ServiceSpec, new: &ServiceSpec) -> Option<ServiceSpec> {
     let mut template = template::of_pods(current)?;

@@ -369,6 +369,7 @@ impl Lifecycle<'_> {
             return None;
         }
         let is_drained = node.facts.floating_addresses.is_empty()
+            && self.state.csi_attachments_on(node.id).next().is_none()
             && !self.state.replicas_on(node.id).any(|replica| replica.holds_resources());
         let verdict = match self.usage(node) {
             Some(reason) => Verdict::Stays(reason.to_string()),

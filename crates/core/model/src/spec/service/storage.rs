@@ -90,6 +90,13 @@ impl ServiceSpec {
         self.placement.attached_volumes.iter().any(|name| name == volume)
     }
 
+    /// Whether the volume of a claim is one of the attached volumes of any slot.
+    #[must_use]
+    pub fn attaches(&self, volume: &str) -> bool {
+        let mut names = self.placement.attached_volumes.iter();
+        names.any(|name| is_instance(name, volume))
+    }
+
     /// Returns the spec with the mounts that a slot has with these volumes.
     #[must_use]
     pub fn with_submitted(&self, volumes: &[SubmittedVolume], slot: Slot) -> Cow<'_, Self> {
@@ -119,7 +126,8 @@ impl ServiceSpec {
     }
 
     /// Returns whether a pinned slot writes data that no other slot of the service uses. Such an application cannot be
-    /// assumed to tolerate a second process on its files.
+    /// assumed to tolerate a second process on its files. An attached volume always counts, because a successor on another node
+    /// gets it only after all of its users have exited.
     #[must_use]
     pub fn has_private_data(&self) -> bool {
         let replicas = match (self.mode, &self.autoscale) {
@@ -135,7 +143,8 @@ impl ServiceSpec {
             LocalKind::Anonymous | LocalKind::Bind => true,
             LocalKind::Memory => false,
         };
-        self.placement.volumes == VolumeRule::Stay && self.local_mounts().any(is_private)
+        !self.placement.attached_volumes.is_empty()
+            || (self.placement.volumes == VolumeRule::Stay && self.local_mounts().any(is_private))
     }
 
     /// Returns whether a replica must exit before its replacement starts, regardless of the update order. A blue-green

@@ -96,7 +96,8 @@ pub fn complete_deletion(context: &Context, state: &State, expired_for: impl Fn(
         }
     };
     let deleted = state.nodes().filter(|node| node.metadata.deleted_at.is_some());
-    let removal = deleted.filter(is_drained).find_map(|node| {
+    let detached = deleted.filter(|node| state.csi_attachments_on(node.id).next().is_none());
+    let removal = detached.filter(is_drained).find_map(|node| {
         let request = RemoveNodeRequest {
             node: node.name.clone(),
             force: true,
@@ -139,7 +140,14 @@ pub fn add_retirement(
 }
 
 fn decide_removal(context: &Context, state: &State, request: &RemoveNodeRequest) -> Result<Decision, ApiError> {
-    decide_removal_of(context, state, lookup::node(state, &request.node)?, request)
+    let node = lookup::node(state, &request.node)?;
+    let is_forced = node.status == NodeStatus::Ready && request.force && !request.abandon_volumes;
+    if is_forced && let Some(attachment) = state.csi_attachments_on(node.id).next() {
+        let reason = format!("is running, and may be writing to volume {}", attachment.volume.claim);
+        return Err(ApiError::conflict(format!("node {}", node.name), reason)
+            .hint("drain it or turn it off first, or use --abandon-volumes to detach its volumes regardless"));
+    }
+    decide_removal_of(context, state, node, request)
 }
 
 fn decide_removal_of(

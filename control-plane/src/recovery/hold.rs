@@ -217,7 +217,7 @@ struct Findings {
     rejoined: Vec<NodeId>,
     /// Whether any node of the state did not respond, even one that is not awaited.
     lacks_replies: bool,
-    /// Whether a service has local data or an exclusive replica without a lease, of which a silent node may hold a newer version.
+    /// Whether a service has local data, an attached volume or an exclusive replica without a lease, of which a silent node may hold a newer version.
     has_data: bool,
     /// The writes that make the state agree with the nodes that responded.
     corrections: Vec<Op>,
@@ -226,7 +226,9 @@ struct Findings {
 impl Findings {
     fn of(state: &State, replies: &[(NodeId, AnnounceRecoveryReply)]) -> Self {
         let has_data = state.revisions().any(|revision| {
-            revision.spec.is_pinned() || (gantry_reconcile::is_exclusive(&revision.spec) && !revision.spec.is_leased())
+            revision.spec.is_pinned()
+                || !revision.spec.placement.attached_volumes.is_empty()
+                || (gantry_reconcile::is_exclusive(&revision.spec) && !revision.spec.is_leased())
         });
         // A node that was down at the time of the backup may have returned, and received data.
         let awaited = state

@@ -291,6 +291,7 @@ fn floating_addresses(state: &State) -> Vec<FloatingAddressDiagnosis> {
 
 fn volume_findings(state: &State) -> Vec<VolumeFinding> {
     let mut findings = gantry_leader::volumes::retention::findings(state);
+    findings.extend(gantry_leader::attachments::findings(state));
     findings.sort_by_key(|finding| !finding.is_blocking);
     let encoded = findings.into_iter().take(WORKLOADS_MAX).map(|finding| VolumeFinding {
         object: finding.object,

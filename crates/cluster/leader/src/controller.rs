@@ -27,7 +27,7 @@ use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{ConditionKind, Node, NodeStatus, ServiceStatus};
 use gantry_model::panic::contain;
 use gantry_model::phase::Desired;
-use gantry_model::{DurationMs, MoveId, NodeId, ObjectRef, ReplicaId, ServiceId, Timestamp};
+use gantry_model::{DurationMs, MoveId, NodeId, ObjectRef, ReplicaId, ServiceId, Timestamp, Uid};
 use gantry_reconcile::{InvariantViolation, View, check_invariants, disrupted_budget_members};
 use gantry_scheduler::{ExplanationCache, Request, SchedulerCache};
 use gantry_state::{Change, Key, NewEvent, Object, Op, Outcome, Precondition, PreconditionFailure, State, Transaction};
@@ -40,6 +40,7 @@ use self::op_effects::{assumed_replica, estimated_size, is_exclusive, limit_new,
 use self::queue::Work;
 use self::statuses::is_refused;
 use crate::Clocks;
+use crate::attachments::{self, Attacher};
 use crate::moves::Mover;
 use crate::tasks::autoscale::Autoscaler;
 use crate::tasks::rebalance::Rebalancer;
@@ -94,7 +95,8 @@ pub struct Controller {
     resizer: Resizer,
     usage: UsageTracker,
     mover: Mover,
-    /// The last pass was a step of a volume move.
+    attacher: Attacher,
+    /// The last pass was a step of a volume move or of attachments.
     has_moved: bool,
     quarantine: Quarantine,
     statuses: StatusWriter,
@@ -176,6 +178,7 @@ impl Controller {
             resizer: Resizer::begin(&state),
             usage: UsageTracker::default(),
             mover: Mover::begin(&state),
+            attacher: Attacher::begin(&state),
             has_moved: false,
             quarantine: Quarantine::default(),
             statuses: StatusWriter::default(),
@@ -244,6 +247,8 @@ impl Controller {
             self.rebalancer.on_change(change);
             self.resizer.on_change(&state, change);
             self.mover.on_change(change);
+            self.attacher.on_change(&state, change);
+            self.pending.extend(attachments::event(change));
             self.pending.extend(preparation::events(&state, change));
             if let Key::Node(id) = change.key {
                 // A removed or down node no longer needs to acknowledge.
@@ -266,6 +271,7 @@ impl Controller {
         self.rebalancer.resync(&state);
         self.resizer = Resizer::begin(&state);
         self.mover = Mover::begin(&state);
+        self.attacher = Attacher::begin(&state);
         self.arrived.extend(ready(&state));
         self.state = state;
     }
@@ -318,10 +324,15 @@ impl Controller {
         true
     }
 
-    /// Returns the earliest requeue time of any service.
+    /// Returns the earliest requeue time of any service or volume.
     #[must_use]
     pub fn next_wake(&self) -> Option<Timestamp> {
-        self.work.next_wake().into_iter().chain(self.statuses.next_wake()).min()
+        let times = [
+            self.work.next_wake(),
+            self.statuses.next_wake(),
+            self.attacher.next_wake,
+        ];
+        times.into_iter().flatten().min()
     }
 
     /// Whether to call `propose` again immediately although it returned nothing.
@@ -444,7 +455,7 @@ impl Controller {
             .note_acknowledgement(last.map_or(u64::MAX, |(revision, _)| revision));
     }
 
-    /// Adds the next step of a volume move, if one is due.
+    /// Adds the next step of a volume move or else of the attachments, if one is due.
     fn move_volumes(
         &mut self,
         transaction: &mut Transaction,
@@ -465,7 +476,10 @@ impl Controller {
         let view = View { state, now, acks };
         // Move and replica IDs are equally random.
         let mut fresh_id = |node: NodeId| MoveId(ids(ServiceId(node.0)).0);
-        if let Ok(Some(step)) = contain(|| self.mover.decide(&view, clocks, &mut fresh_id)) {
+        let of_move = contain(|| self.mover.decide(&view, clocks, &mut fresh_id)).unwrap_or_default();
+        let mut fresh_uid = |node: NodeId| Uid(fresh_id(node).0);
+        let attach = || self.attacher.decide(&view, clocks.monotonic, &mut fresh_uid);
+        if let Some(step) = of_move.or_else(|| contain(attach).unwrap_or_default()) {
             transaction.require.extend(step.require);
             transaction.ops.extend(step.ops);
             self.has_moved = true;

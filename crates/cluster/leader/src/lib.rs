@@ -7,6 +7,7 @@
 //! | `controller` | reconciles the stored state, one transaction at a time |
 //! | `tasks` | autoscaling, rebalancing, machine pools, image pulls, ACME certificates, garbage collection and the rotation of tunnel keys |
 //! | `volumes`, `moves` | back up, delete, move and restore volumes, and keep their standby copies |
+//! | `attachments` | gives CSI volumes to nodes, and takes them back |
 //! | `nodes`, `session` | node liveness, registration and status reports |
 //! | `dispatch` | computes node assignments and tracks acknowledgements |
 //! | `watchers` | tracks what the clients that watch endpoints have been sent |
@@ -19,6 +20,7 @@
 
 pub mod admission;
 pub mod advice;
+pub mod attachments;
 pub mod builds;
 pub mod catalog;
 pub mod clocks;

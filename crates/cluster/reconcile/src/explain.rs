@@ -19,7 +19,9 @@ use crate::calendar::{local_time, next_run, time_zone};
 use crate::convergence::converged;
 use crate::names::{auxiliary_exit, display_name, last_exit, pod_name, replica_object};
 use crate::names::{not_serving_reason, warning};
-use crate::{budget, depends, desired, exposure, fence, job_end, relocate, remedies, rollout, strategy, volumes};
+use crate::{
+    attachments, budget, depends, desired, exposure, fence, job_end, relocate, remedies, rollout, strategy, volumes,
+};
 
 /// What to explain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -317,7 +319,7 @@ fn stored_failure<'a>(state: &'a State, service: &Service) -> Option<&'a str> {
     Some(status.condition(ConditionKind::Failed)?.message.as_str())
 }
 
-/// Why a replica has no successor although its node is down or drained, and a hint.
+/// Why a replica has no successor although its node is down or drained, or why its node lacks a volume, and a hint.
 fn blocked_by_node(state: &State, replica: &Replica) -> Option<(String, Hint)> {
     let keys = std::cell::LazyCell::new(|| volumes::keys_of(state, replica));
     let mut unfinished = state.volume_moves().filter(|volume_move| {
@@ -347,6 +349,7 @@ fn blocked_by_node(state: &State, replica: &Replica) -> Option<(String, Hint)> {
     (dispute.map(|why| (why.summary.clone(), why.to_hint())))
         .or_else(|| volumes::explain(state, replica))
         .or_else(|| fence::explain(state, replica))
+        .or_else(|| attachments::explain_attachment(state, replica).map(|why| (why.summary.clone(), why.to_hint())))
 }
 
 /// Maximum number of replicas named per reason.

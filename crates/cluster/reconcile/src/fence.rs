@@ -16,8 +16,9 @@
 //! If alpha reconnects before step 2 is committed, the replica is not evicted. If the replica has no lease, because it is pinned to
 //! its data, or if alpha does not fence, step 2 never comes: the slot waits until alpha reports the exit or is removed.
 
+use gantry_model::csi::{CsiPhase, TAINT_OUT_OF_SERVICE};
 use gantry_model::fence::replacement_delay;
-use gantry_model::object::{Node, NodeStatus, Replica, Slot, StopCause, StopReason};
+use gantry_model::object::{LABEL_TAINT, Node, NodeStatus, Replica, Slot, StopCause, StopReason};
 use gantry_model::phase::Desired;
 use gantry_model::volume_move::{MovePhase, VolumeMove};
 use gantry_model::{DurationMs, Hint, Remedy, hint};
@@ -169,6 +170,13 @@ pub(crate) fn unfenced(builder: &PlanBuilder<'_>, slot: Slot) -> Option<String> 
 /// may run twice or is guaranteed to have stopped, or it has been fenced and replaced.
 #[must_use]
 pub fn may_abandon(state: &State, node: &Node, replica: &Replica, expired_for: DurationMs) -> bool {
+    // The removal would force a detach.
+    let mut attachments = replica
+        .csi_volumes()
+        .filter_map(|volume| state.csi_attachment(&volume.id, node.id));
+    if attachments.any(|attachment| attachment.phase < CsiPhase::Detaching) {
+        return false;
+    }
     let Some(spec) = state.effective_spec(replica) else {
         return true;
     };
@@ -237,10 +245,13 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Hint)
     if !waits || node.status == NodeStatus::Ready || !replica.holds_resources() {
         return None;
     }
-    let hint = hint!(
-        "if the machine is permanently off, run {}",
-        Remedy::remove_node(&node.name)
-    );
+    let hint = match replica.csi_volumes().next() {
+        Some(_) => out_of_service_hint(node),
+        None => hint!(
+            "if the machine is permanently off, run {}",
+            Remedy::remove_node(&node.name)
+        ),
+    };
     let Some(wait) = wait(state, node, replica) else {
         let reason = format!(
             "it is exclusive and may still be running: node {} does not stop it when disconnected",
@@ -255,6 +266,16 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Hint)
         round_up_to_secs(wait)
     );
     Some((reason, hint))
+}
+
+/// Returns how an operator frees the replicas and the CSI volumes of a node that is down.
+pub(crate) fn out_of_service_hint(node: &Node) -> Hint {
+    let name = &node.name;
+    hint!(
+        "make sure that the machine is off, then run `gantry node update {name} --label-add \
+         {LABEL_TAINT}{TAINT_OUT_OF_SERVICE}=nodeshutdown:no_execute`; if it is permanently off, run {}",
+        Remedy::remove_node(name)
+    )
 }
 
 /// Rounds up to whole seconds.

@@ -21,6 +21,7 @@
 //! Out of scope: placement (`scheduler`), commits and timing (`control-plane`), in-place restarts (`agent`).
 
 mod adoption;
+pub mod attachments;
 mod autoscale;
 mod backoff;
 mod blocker;
@@ -111,6 +112,7 @@ mod window;
 mod writable_layers;
 
 pub use adoption::{adopters, outlives_service, release, release_obstacle, selects_replica, transfer};
+pub use attachments::explain_attachment;
 pub use autoscale::{
     SCALE_DOWN_WINDOW, SCALE_TOLERANCE_PERMILLE, SCALE_UP_MAX, SCALE_UP_PERIOD, ScaleClocks, ScaleHistory, Scaling,
     count_for_average, is_within_tolerance,

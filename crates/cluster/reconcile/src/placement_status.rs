@@ -5,6 +5,7 @@ use gantry_model::spec::{ServiceSpec, TaintEffect};
 use gantry_model::volume_move::{Origin, VolumeMove};
 use gantry_model::{DurationMs, Timestamp};
 use gantry_scheduler::{eligible, may_stay};
+use gantry_state::Key;
 
 use crate::budget::Disruption;
 use crate::builder::{Disposition, PlanBuilder};
@@ -192,13 +193,28 @@ pub(crate) fn may_still_run(view: &View<'_>, replica: &Replica) -> bool {
     known && replica.holds_resources()
 }
 
-/// Marks replicas on removed nodes as lost. Returns whether there were any.
+/// Whether an operator has asserted that the replica's machine is off, and another node could run its successor.
+fn is_out_of_service(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
+    let node = replica.node.and_then(|node| builder.view.state.node(node));
+    node.is_some_and(Node::is_out_of_service)
+        && replica.holds_resources()
+        && replica.slot.index().is_some()
+        && !builder.is_pinned(replica.slot, replica.revision)
+}
+
+/// Marks the replicas on nodes that are removed or out of service as lost. Returns whether there were any.
 pub(crate) fn mark_lost(builder: &mut PlanBuilder<'_>) -> bool {
     let mut any = false;
     for replica in builder.replicas() {
         let Some(node) = replica.node else { continue };
         if builder.view.state.node(node).is_none() && !replica.observed.phase.is_terminal() {
             builder.mark_lost(replica, format!("node {node} was removed from the cluster"));
+            any = true;
+        } else if is_out_of_service(builder, replica) {
+            // The node may return before this is committed.
+            builder.require_unchanged(Key::Node(node));
+            let name = builder.view.state.node_name(node);
+            builder.mark_lost(replica, format!("node {name} is out of service"));
             any = true;
         }
     }

@@ -5,7 +5,7 @@ use gantry_model::object::Replica;
 use gantry_model::resource::{GenericType, Kind, ResourceKey, Spec};
 use gantry_model::{NodeId, ReplicaId};
 
-use crate::{Key, Object, State, Stored, Table};
+use crate::{Change, Key, Object, State, Stored, Table};
 
 impl State {
     /// Returns the key of a driver's CSIDriver object.
@@ -32,6 +32,12 @@ impl State {
     #[must_use]
     pub fn csi_volume(&self, claim: &str) -> Option<&CsiVolume> {
         self.static_claim(claim)?.csi.as_deref()
+    }
+
+    /// The CSI volumes of all bound claims.
+    pub fn bound_csi_volumes(&self) -> impl Iterator<Item = &CsiVolume> {
+        let claims = self.indexes.claim_settings.values();
+        claims.filter_map(|settings| settings.submitted.as_ref()?.csi.as_deref())
     }
 
     /// The attachment of a volume to a node.
@@ -81,4 +87,24 @@ fn attachment(stored: &Stored) -> Option<&CsiAttachment> {
         return None;
     };
     Some(attachment)
+}
+
+impl Change {
+    /// The attachment before and after the change, if the object is one.
+    #[must_use]
+    pub fn csi_attachments(&self) -> [Option<&CsiAttachment>; 2] {
+        [&self.before, &self.after].map(|side| match side.as_deref() {
+            Some(Object::CsiAttachment(attachment)) => Some(&**attachment),
+            _ => None,
+        })
+    }
+
+    /// The name of the driver, if the object is a CSIDriver.
+    #[must_use]
+    pub fn csi_driver(&self) -> Option<&str> {
+        let Key::Resource(key) = &self.key else { return None };
+        let generic = key.generic_type.as_ref()?;
+        (generic.kind.as_str() == "csidrivers" && generic.group.as_str() == "storage.k8s.io")
+            .then_some(key.name.as_str())
+    }
 }

@@ -280,6 +280,7 @@ pub fn redact(node: &mut api::Node) {
         facts.volume_sizes_bytes.clear();
         facts.volume_moves.clear();
         facts.copies.clear();
+        facts.csi = None;
         facts.prepared_images.clear();
         facts.reclaimed_copies.clear();
         facts.missing_volumes.clear();

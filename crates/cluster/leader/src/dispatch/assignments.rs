@@ -169,7 +169,7 @@ fn node_assignment(state: &State, id: NodeId) -> Option<NodeAssignment> {
         volume_moves: state.move_assignments(id),
         unverified_volumes: unverified_volumes(node),
         sleeping_volumes: super::demand::sleeping_volumes(state, node),
-        csi: None,
+        csi: super::csi::csi_assignment(state, node).map(Arc::new),
         images_to_prepare: state.images_to_prepare(id),
         recovery: state
             .recovery()

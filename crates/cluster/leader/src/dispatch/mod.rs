@@ -7,6 +7,7 @@ mod addresses;
 mod assignment_cache;
 mod assignments;
 mod cache;
+mod csi;
 mod default_certificate;
 mod demand;
 mod endpoint_status;
@@ -34,6 +35,7 @@ pub(crate) use assignment_cache::SharedAssignments;
 pub use assignment_cache::common_assignment;
 pub use assignments::assigned_state;
 pub use cache::Cache;
+pub use csi::csi_assignment;
 pub use default_certificate::default_tls;
 pub use endpoint_status::EndpointStatus;
 pub use ingress::{

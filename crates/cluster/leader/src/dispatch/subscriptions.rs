@@ -236,6 +236,9 @@ impl Subscriptions {
             for node in super::demand::nodes_with_sleeping_volumes([&self.state, &state], change) {
                 fanout.of(node).keys.insert(AssignmentKey::Node);
             }
+            for node in super::csi::affected_nodes(&state, change) {
+                fanout.of(node).keys.insert(AssignmentKey::Node);
+            }
             fanout.frontends.extend(addresses::affected(&state, change));
         }
         of_ingress.note_default_certificate([&self.state, &state]);

@@ -18,8 +18,9 @@
 //! If the backup is older than the move, the state does not know it. Alpha's seal would then stay for ever, so [`adopt`] stores the move
 //! from alpha's report.
 
+use gantry_model::csi::TAINT_OUT_OF_SERVICE;
 use gantry_model::event::EventKind;
-use gantry_model::object::{Node, VolumeRecord};
+use gantry_model::object::{LABEL_TAINT, Node, VolumeRecord};
 use gantry_model::volume_move::{CopyState, MOVE_REPORTS_MAX, MovePhase, MoveReport, Origin, Transfer, VolumeMove};
 use gantry_model::{ByteSize, Name, NodeId, ObjectRef, Timestamp};
 use gantry_reconcile::copies;
@@ -57,9 +58,12 @@ pub fn suspend_volumes(state: &State, now: Timestamp) -> Vec<Op> {
         )));
     }
     ops.extend(reclaim_policy::retain_all(state));
+    let out_of_service = format!("{LABEL_TAINT}{TAINT_OUT_OF_SERVICE}");
     for mut node in state.nodes().cloned() {
         node.facts.volume_moves.clear();
         node.facts.is_outdated = true;
+        // The machine may have been started again.
+        node.labels.retain(|key, _| !key.starts_with(&out_of_service));
         ops.push(Op::put(node));
     }
     ops

@@ -1,6 +1,7 @@
 //! The nodes as the leader knows them: their registration, their leases and the reports of their agents.
 
 mod confidential;
+mod csi;
 mod declared;
 pub mod duplicate;
 mod info;

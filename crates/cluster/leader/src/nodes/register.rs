@@ -16,7 +16,7 @@ use gantry_state::{Claimant, Key, NewEvent, Op, Precondition, State, Transaction
 
 use super::duplicate::is_unconfirmed_move;
 use super::info::{NAME_BYTES_MAX, NodeInfo, is_valid_name};
-use super::{declared, static_addresses};
+use super::{csi, declared, static_addresses};
 use crate::moves::adoption::compare_report;
 use crate::record_once;
 use crate::tasks::machines::pool_labels;
@@ -156,6 +156,7 @@ impl<'a> Registration<'a> {
             ));
         }
         static_addresses::grant(self.state, &mut node, &mut self.transaction);
+        csi::accept(self.state, &mut node, &mut self.transaction);
         self.transaction.ops.extend(compare_report(self.state, &mut node));
         if node_info.name != known.name {
             warnings.push(format!(
@@ -225,6 +226,7 @@ impl<'a> Registration<'a> {
             self.transaction.ops.push(Op::Record(event));
         }
         static_addresses::grant(self.state, &mut node, &mut self.transaction);
+        csi::accept(self.state, &mut node, &mut self.transaction);
         self.transaction.ops.extend(compare_report(self.state, &mut node));
         self.transaction.ops.push(Op::put(node));
         Ok(())

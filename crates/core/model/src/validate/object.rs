@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::Violations;
+use super::csi_report::check_csi_report;
 use super::field::{Field, collect};
 use crate::dns_rule::DNS_RULES_MAX;
 use crate::floating_pool::FLOATING_ADDRESSES_MAX;
@@ -113,6 +114,7 @@ impl NodeFacts {
                     at.key("message")
                         .length(report.message.len(), CONTAINER_MESSAGE_BYTES_MAX);
                 });
+            check_csi_report(root.key("csi"), &self.csi);
             check_copies(root.key("copies"), self);
             root.key("reclaimed_copies")
                 .count(self.reclaimed_copies.len(), RULES_MAX);

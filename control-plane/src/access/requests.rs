@@ -564,6 +564,7 @@ fn add_references(requirement: &mut Requirement, namespace: &str, template: &Rep
         .references()
         .map(|reference| reference.kind)
         .chain(token)
+        .chain(template.csi_secrets().map(|_| DataKind::Secret))
         .collect();
     for kind in kinds {
         requirement.add(GET, Kind::from(kind).plural(), Scope::of(namespace));

@@ -24,7 +24,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 pub async fn complete_deletions(context: Arc<Context>) {
     let resources = Kind::ALL.into_iter().map(Topic::Resources);
     // A status changes when a replica exits, which may free a claim. A volume's record has its `claimRef`.
-    let tables = [Table::Service, Table::Status, Table::Volume].map(Topic::Table);
+    let tables = [Table::Service, Table::Status, Table::Volume, Table::CsiAttachment].map(Topic::Table);
     let topics: Vec<Topic> = resources.chain(tables).collect();
     let mut follower = Follower::new(&context, &topics);
     let env = context.env.as_ref();

@@ -20,7 +20,7 @@ use crate::leader_tasks::{
 };
 use crate::recovery;
 use crate::registry::replicate_images;
-use crate::server::collectors::{collect_garbage, complete_deletions, complete_node_writes};
+use crate::server::collectors::{collect_garbage, complete_deletions, complete_node_writes, sync_csi_objects};
 use crate::server::machines::scale_machine_pools;
 
 /// Maximum time that sessions survive without a quorum. Another leader has usually been elected by then.
@@ -167,6 +167,7 @@ fn start_term(context: &Arc<Context>, term: u64, mut warm_cache: WarmCache, awai
     handle.spawn(pull_images(context.clone()));
     handle.spawn(renew_certificates(context.clone(), handle.clone()));
     handle.spawn(collect_garbage(context.clone()));
+    handle.spawn(sync_csi_objects(context.clone()));
     handle.spawn(complete_deletions(context.clone()));
     handle.spawn(complete_node_writes(context.clone(), handle.clone()));
     handle.spawn(crate::api::kubernetes::check_api_services(context.clone()));

@@ -1,7 +1,7 @@
 //! Read accessors for CSI drivers, volumes and attachments.
 
 use gantry_model::csi::{CsiAttachment, CsiDriver, CsiVolume, CsiVolumeId};
-use gantry_model::object::Replica;
+use gantry_model::object::{Node, Replica};
 use gantry_model::resource::{GenericType, Kind, ResourceKey, Spec};
 use gantry_model::{NodeId, ReplicaId};
 
@@ -26,6 +26,11 @@ impl State {
             return CsiDriver::default();
         };
         generic.settings().unwrap_or_default()
+    }
+
+    /// The nodes that have a driver.
+    pub fn csi_nodes(&self) -> impl Iterator<Item = &Node> {
+        self.indexes.csi.nodes.iter().filter_map(|id| self.node(*id))
     }
 
     /// The CSI volume that a claim is bound to, given the name of the claim's volume.

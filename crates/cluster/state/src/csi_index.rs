@@ -10,6 +10,8 @@ use crate::frontends::set;
 /// Finds the attachments of a node and the users of a volume.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CsiIndex {
+    /// The nodes that have a driver.
+    pub(crate) nodes: OrdSet<NodeId>,
     /// The attachments by node.
     pub(crate) attachments: OrdSet<(NodeId, CsiVolumeId)>,
     /// The replicas that hold resources, by their volumes.

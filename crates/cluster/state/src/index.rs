@@ -157,6 +157,9 @@ impl Indexes {
             }
             Object::Node(node) => {
                 set(&mut self.node_by_name, (node.name.clone(), node.id), is_present);
+                if !node.facts.csi.drivers.is_empty() {
+                    set(&mut self.csi.nodes, node.id, is_present);
+                }
                 if is_present && node.status == NodeStatus::Ready {
                     self.nodes_ready.insert(node.id.0, ());
                 } else if !is_present {

@@ -10,6 +10,7 @@
 pub mod aggregated;
 pub mod checks;
 mod claims;
+pub mod csi;
 mod ephemeral;
 mod job_history;
 mod pods;
@@ -228,7 +229,7 @@ fn awaited(state: &State, deleted: &Resource, finalizer: &str) -> Option<Vec<Key
         (storage::FINALIZER, _) => (!storage::is_in_use(state, deleted)).then(Vec::new),
         (storage::VOLUME_FINALIZER, _) => {
             let volume = document::value_of(ResourceType::named(KubeKind::PersistentVolume), deleted);
-            (!storage::has_claim(state, &volume)).then(Vec::new)
+            (!storage::has_claim(state, &volume) && !storage::csi::has_attachments(state, &volume)).then(Vec::new)
         }
         (strategy::ATTRIBUTES_FINALIZER, Spec::Generic(_)) if deleted.metadata.namespace.is_none() => {
             let kinds = [KubeKind::PersistentVolumeClaim, KubeKind::PersistentVolume].into_iter();

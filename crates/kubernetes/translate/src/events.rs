@@ -63,6 +63,7 @@ impl Handler for Events {
             Source::Table(Table::Service),
             Source::Table(Table::Replica),
             Source::Table(Table::Node),
+            Source::Table(Table::CsiAttachment),
         ]
     }
 
@@ -100,6 +101,10 @@ impl Handler for Events {
     fn affected(&self, before: &State, after: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
         let ids: Vec<ReplicaId> = match (&change.key, change.before.as_deref(), change.after.as_deref()) {
             (Key::Replica(id), ..) => vec![*id],
+            (_, Some(Record::CsiAttachment(attachment)), _) | (_, _, Some(Record::CsiAttachment(attachment))) => after
+                .csi_users(&attachment.volume.id)
+                .map(|replica| replica.id)
+                .collect(),
             (_, Some(Record::Service(old)), Some(Record::Service(new))) if old.pull != new.pull => {
                 after.replicas_of(new.id).map(|replica| replica.id).collect()
             }
@@ -342,6 +347,7 @@ fn pod_view(state: &State, id: ReplicaId, key: &ObjectKey) -> Option<View> {
         source: match event.reason {
             Reason::Waiting | Reason::Preempted | Reason::FailedScheduling => SCHEDULER,
             Reason::NodeNotReady => NODE_CONTROLLER,
+            Reason::SuccessfulAttachVolume | Reason::FailedAttachVolume => "attachdetach-controller",
             Reason::SuccessfulCreate | Reason::SuccessfulDelete => match involved.kind() {
                 KubeKind::DaemonSet => "daemonset-controller",
                 KubeKind::Job => "job-controller",

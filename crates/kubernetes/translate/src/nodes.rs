@@ -19,6 +19,7 @@ use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu, ObjectRef, Timestam
 use gantry_state::{Change, Key, NewEvent, Object as Record, Op, State, Table, Transaction};
 use serde_json::{Value, json};
 
+use crate::storage::csi;
 use crate::tolerations::TAINT_UNSCHEDULABLE;
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, status_of, uid};
 
@@ -72,7 +73,11 @@ pub(crate) struct Nodes;
 
 impl Handler for Nodes {
     fn sources(&self) -> &'static [Source] {
-        &[Source::Table(Table::Node), Source::Resources(Kind::Generic)]
+        &[
+            Source::Table(Table::Node),
+            Source::Table(Table::CsiAttachment),
+            Source::Resources(Kind::Generic),
+        ]
     }
 
     fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
@@ -93,11 +98,17 @@ impl Handler for Nodes {
         };
         let node = state.node(id).filter(|node| node.name == entry.key.name)?;
         let version = state.modified(&entry.source);
-        Some(Object::new(render(node), version))
+        let mut object = Object::new(render(node), version);
+        csi::nodes::show(state, node, &mut object);
+        Some(object)
     }
 
-    fn affected(&self, _: &State, _: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
-        let Some(Record::Node(node)) = change.after.as_deref().or(change.before.as_deref()) else {
+    fn affected(&self, _: &State, after: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
+        let changed = change.after.as_deref().or(change.before.as_deref());
+        if let Some(Record::CsiAttachment(attachment)) = changed {
+            return after.node(attachment.node).map(entry).into_iter().collect();
+        }
+        let Some(Record::Node(node)) = changed else {
             return document::entry_of(resource, &change.key).into_iter().collect();
         };
         let view = entry(node);
@@ -566,6 +577,7 @@ fn edit(node: &mut Node, old: &Value, new: &Value) -> Result<(), FieldError> {
     node.labels = labels;
     let mut annotations = new.string_map("metadata.annotations");
     annotations.remove(ANNOTATION_CONDITIONS);
+    annotations.remove(csi::nodes::NODE_IDS);
     annotations.extend(node.metadata.annotations.remove_entry(ANNOTATION_CONDITIONS));
     node.metadata.annotations = annotations;
     let is_cordoned = new.is_true("spec.unschedulable");

@@ -47,6 +47,7 @@ pub fn handler_of(resource: &ResourceType) -> &'static dyn Handler {
 
         KubeKind::PersistentVolumeClaim => &crate::storage::Claims,
         KubeKind::PersistentVolume => &crate::storage::Volumes,
+        KubeKind::CSIDriver => &crate::storage::csi::drivers::Drivers,
         KubeKind::StorageClass => &crate::storage::CLASSES,
         KubeKind::HorizontalPodAutoscaler | KubeKind::PodDisruptionBudget => &crate::policy::Policies,
         KubeKind::ResourceQuota => &QUOTAS,

@@ -307,6 +307,13 @@ impl ReplicaTemplate {
         self.volumes.iter().find(|volume| volume.name == *name)
     }
 
+    /// Iterates over the names of the secrets that the drivers of its inline volumes get.
+    pub fn csi_secrets(&self) -> impl Iterator<Item = &str> {
+        self.volumes
+            .iter()
+            .filter_map(|volume| volume.csi.as_ref()?.publish_secret.as_deref())
+    }
+
     /// Adds a shared volume, unless there is one with its name.
     pub fn declare(&mut self, volume: &SharedVolume) {
         if self.volume(&volume.name).is_none() {

@@ -7,6 +7,7 @@
 mod application;
 mod behavior;
 mod container;
+mod csi;
 mod csi_report;
 mod expansion;
 mod field;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::Violations;
 use super::behavior::check_behavior;
+use super::csi::check_claim_access;
 use super::expansion::check_expansion;
 use super::field::{Field, collect};
 use super::ingress::check_service_rules;
@@ -54,6 +55,7 @@ pub(super) fn check_service(at: Field<'_>, spec: &ServiceSpec) {
     placement(at.key("placement"), &spec.placement);
     file_shares(at.key("placement"), spec);
     gang(at.key("placement").key("gang"), spec);
+    check_claim_access(at.key("placement").key("claim_access"), spec);
     restart(at.key("restart"), spec);
     rollouts(at, spec);
     at.key("ports").list(&spec.ports, PORTS_PER_SERVICE_MAX, port);

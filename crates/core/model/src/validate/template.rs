@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::container::{MountTargets, arguments, check_container, check_settings, check_subpath, target};
+use super::csi::check_inline_volume;
 use super::field::Field;
 use super::object::check_labels;
 use super::projection::{check_identity, check_projection, check_references};
@@ -87,6 +88,7 @@ pub(super) fn check_template(at: Field<'_>, spec: &ServiceSpec) {
             }
             check_projection(at.key("projection"), projection);
         }
+        check_inline_volume(at.key("csi"), volume);
         at.key("size").size(volume.size);
         // To the kernel, 0 is unlimited.
         if volume.size == Some(ByteSize(0)) {

@@ -73,6 +73,10 @@ fn each_violation_names_its_field() {
             json!({ "placement": { "attached_volumes": ["bank_PVC.data"] } }),
             "placement.attached_volumes[0]",
         ),
+        (
+            json!({ "placement": { "claim_access": [{ "volume": "bank_PVC.data" }] } }),
+            "placement.claim_access[0].volume",
+        ),
         (json!({ "job": { "ttl": u64::MAX } }), "job.ttl"),
         (json!({ "restart_generation": u64::MAX }), "restart_generation"),
         (port(0, None, "tcp"), "ports[0].published"),

@@ -1,6 +1,6 @@
 //! Translates the changes of a running pod: the new sizes of its containers, and its ephemeral containers.
 
-use gantry_kube_objects::{Json, Status};
+use gantry_kube_objects::{FieldError, Json, Status};
 use gantry_model::Name;
 use gantry_model::spec::{
     Container, ImageMount, Join, JoinKind, JoinSource, Mount, ReplicaTemplate, Resize, SharedMount, SharedVolume,
@@ -41,6 +41,12 @@ pub(crate) fn ephemeral_container(
     let mut translation = Translation::of(input, &Value::Null);
     translation.errors.clear();
     translation.mounts_token = false;
+    if !source.items("volumeDevices").is_empty() {
+        let reason = "an ephemeral container cannot have block devices: use `kubectl debug --copy-to`";
+        translation
+            .errors
+            .push(FieldError::forbidden(format!("{path}.volumeDevices"), reason));
+    }
     let mut reused = Container::default();
     let mut own_mounts = Vec::new();
     for mount in source.items("volumeMounts") {

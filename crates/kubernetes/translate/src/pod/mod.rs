@@ -19,9 +19,10 @@ mod security;
 mod tests;
 mod volumes;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
+use gantry_model::csi::ClaimAccess;
 use gantry_model::limits::{DURATION_MAX, SPEC_BYTES_MAX};
 use gantry_model::spec::{
     Behavior, DataKind, Identity, PodNaming, RestartCondition, RestartPolicy, Semantics, ServiceSpec,
@@ -131,8 +132,10 @@ pub(crate) fn references(
         return Err(Status::invalid(resource, input.name, &translation.errors));
     }
     let references = translation.spec.template.references();
+    let of_drivers = translation.spec.template.csi_secrets();
     Ok(references
         .map(|reference| (reference.kind, reference.name.clone()))
+        .chain(of_drivers.map(|name| (DataKind::Secret, name.to_string())))
         .collect())
 }
 
@@ -148,6 +151,8 @@ struct Translation<'a> {
     /// The `PodSpec`.
     pod: &'a Value,
     mounts_token: bool,
+    /// How the containers so far use each claim, by its volume.
+    claims: BTreeMap<String, ClaimAccess>,
     spec: ServiceSpec,
     /// What [`Self::spend`] has left; `None` once it has failed.
     bytes_left: Option<usize>,
@@ -163,6 +168,7 @@ impl<'a> Translation<'a> {
             input,
             pod,
             mounts_token: automount.into_iter().flatten().next().unwrap_or(true),
+            claims: BTreeMap::new(),
             spec: ServiceSpec::default(),
             bytes_left: Some(SPEC_BYTES_MAX),
             errors: Vec::new(),
@@ -183,6 +189,7 @@ impl<'a> Translation<'a> {
             translation.errors.push(error);
         }
         translation.keep_unused_volumes();
+        translation.list_claim_access();
         translation.spec.template.resources = translation.pod_resources();
         translation.spec.template.drain_timeout = translation.drain_timeout();
         translation.pull_secrets(account);

@@ -248,6 +248,36 @@ fn service_account_supplies_defaults() {
 }
 
 #[test]
+fn block_devices_and_read_only_references_are_listed() {
+    let claim = |name: &str, claim: &str, is_read_only: bool| json!({"name": name, "persistentVolumeClaim": {"claimName": claim, "readOnly": is_read_only}});
+    let mounts = ["b", "c", "d"].map(|name| json!({"name": name, "mountPath": name}));
+    let mut pod = json!({
+        "containers": [{"name": "a", "volumeMounts": mounts, "volumeDevices": [{"name": "a", "devicePath": "/dev/a"}]}],
+        "volumes": [claim("a", "raw", false), claim("b", "read", true), claim("c", "both", true), claim("d", "both", false)],
+    });
+    let spec = valid(pod.clone());
+    let expected = json!([
+        {"volume": "shop_PVC.raw", "is_block": true, "is_read_only": false},
+        {"volume": "shop_PVC.read", "is_block": false, "is_read_only": true},
+    ]);
+    assert_eq!(json!(spec.placement.claim_access), expected);
+    assert_eq!(spec.template.first().spec.mounts.last().unwrap().target, "/dev/a");
+    pod["volumes"][0] = claim("a", "both", false);
+    assert_eq!(run(pod, &Value::Null).1, ["spec.containers[0].volumeDevices[0]"]);
+}
+
+#[test]
+fn the_secret_of_an_inline_volume_is_a_reference() {
+    let pod = json!({
+        "containers": [{"name": "a", "image": "app", "volumeMounts": [{"name": "disk", "mountPath": "/disk"}]}],
+        "volumes": [{"name": "disk", "csi": {"driver": "disks", "nodePublishSecretRef": {"name": "key"}}}],
+    });
+    let object = json!({"metadata": {"namespace": "shop", "name": "a"}});
+    let found = references(ResourceType::named(KubeKind::Pod), &object, &pod).unwrap();
+    assert!(found.contains(&(DataKind::Secret, "key".to_string())));
+}
+
+#[test]
 fn an_inline_csi_volume_names_its_driver() {
     let spec = valid(json!({
         "volumes": [{"name": "disk", "csi": {"driver": "disks.example.com"}}],

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use gantry_kube_objects::{FieldError, Json};
-use gantry_model::csi::CsiInlineVolume;
+use gantry_model::csi::{ClaimAccess, CsiInlineVolume};
 use gantry_model::spec::{
     Container, HostPathType, ImageMount, Mount, MountKind, Projection, Propagation, SharedMount, SharedVolume,
     UNUSED_TARGET_PREFIX, VolumeDevice,
@@ -50,8 +50,12 @@ impl Translation<'_> {
             {
                 self.warn(&path, warning);
             }
+            if let Some(access) = claim_access(&volume, is_read_only) {
+                self.use_claim(&path, access);
+            }
             add_mount(mount, volume, is_read_only, container);
         }
+        self.block_devices(path, source, container);
         container.spec.non_recursive_read_only = non_recursive_read_only(source, container).into();
         let is_free = |target: &str| {
             let mut targets = mounts.iter().map(|mount| absolute(mount.text("mountPath")));
@@ -76,6 +80,49 @@ impl Translation<'_> {
         }
     }
 
+    /// Adds the `volumeDevices` of a container, as mounts of claims that are used as block devices.
+    fn block_devices(&mut self, path: &str, source: &Value, container: &mut Container) {
+        for (index, device) in source.items("volumeDevices").iter().enumerate() {
+            let path = format!("{path}.volumeDevices[{index}]");
+            let Some((volume, is_read_only)) = self.volume(&path, device) else {
+                continue;
+            };
+            let Some(mut access) = claim_access(&volume, is_read_only) else {
+                self.errors
+                    .push(FieldError::forbidden(path, "only a claim can be a block device"));
+                continue;
+            };
+            access.is_block = true;
+            self.use_claim(&path, access);
+            let mount = json!({"mountPath": device.text("devicePath")});
+            add_mount(&mount, volume, is_read_only, container);
+        }
+    }
+
+    /// Notes one use of a claim. A driver publishes it once for the pod, so read-only only if every reference is.
+    fn use_claim(&mut self, path: &str, access: ClaimAccess) {
+        let known = self
+            .claims
+            .entry(access.volume.clone())
+            .or_insert_with(|| access.clone());
+        known.is_read_only &= access.is_read_only;
+        if known.is_block != access.is_block {
+            let reason = "a claim cannot be in both volumeMounts and volumeDevices: use the one for its volumeMode";
+            self.errors.push(FieldError::forbidden(path, reason));
+        }
+    }
+
+    /// Lists the claims that the containers use otherwise than as writable file systems.
+    pub(super) fn list_claim_access(&mut self) {
+        for access in self
+            .claims
+            .values()
+            .filter(|access| access.is_block || access.is_read_only)
+        {
+            self.spec.placement.claim_access.push(access.clone());
+        }
+    }
+
     /// Refuses `Bidirectional` on a mount that stays private: other containers would write to the directory below the expected mount.
     fn check_propagation(&mut self, path: &str, mount: &Value, volume: &Source) {
         let is_whole = mount.text("subPath").is_empty() && mount.text("subPathExpr").is_empty();
@@ -95,7 +142,12 @@ impl Translation<'_> {
     pub(super) fn keep_unused_volumes(&mut self) {
         let pod = self.pod;
         let containers = pod.items("containers").iter().chain(pod.items("initContainers"));
-        let mounts = containers.flat_map(|container| container.items("volumeMounts"));
+        let mounts = containers.flat_map(|container| {
+            container
+                .items("volumeMounts")
+                .iter()
+                .chain(container.items("volumeDevices"))
+        });
         let used: BTreeSet<&str> = mounts.map(|mount| mount.text("name")).collect();
         for (index, volume) in pod.items("volumes").iter().enumerate() {
             let name = volume.text("name");
@@ -236,6 +288,23 @@ impl Translation<'_> {
             });
         }
     }
+}
+
+/// Returns the use of a volume as a file system, if it is a claim.
+fn claim_access(volume: &Source, is_read_only: bool) -> Option<ClaimAccess> {
+    let Source::Volume(MountKind::Volume {
+        node_name,
+        device: None,
+        ..
+    }) = volume
+    else {
+        return None;
+    };
+    Some(ClaimAccess {
+        volume: node_name.clone()?,
+        is_block: false,
+        is_read_only,
+    })
 }
 
 fn inline_volume(source: &Value) -> CsiInlineVolume {

@@ -11,8 +11,8 @@ use gantry_state::{Key, State};
 use serde_json::{Value, json};
 
 use super::{
-    CLAIM, PROVISIONED_BY, PROVISIONER, VOLUME, VOLUME_FINALIZER, class_name, class_of, mounts, pending, policies,
-    provisioned, reclaim, records, set_settings, static_of,
+    CLAIM, PROVISIONED_BY, PROVISIONER, VOLUME, VOLUME_FINALIZER, class_name, class_of, csi, mounts, pending, policies,
+    provisioned, reclaim, records, resize, set_settings, static_of,
 };
 use crate::input::amount;
 use crate::{DeleteOptions, ObjectKey, Write, document};
@@ -140,9 +140,10 @@ pub(crate) fn sync_claim(write: &mut Write<'_>, volumes: &[Value], key: &ObjectK
     } else if let Some(volume) = bound {
         // A claim that had lost its volume has no source.
         if old.text("status.phase") == "Lost" {
-            set_settings(&state, &mut claim, Some(mounts::settings(&key.namespace, &volume)));
+            set_settings(&state, &mut claim, Some(mounts::settings(&old, &volume)));
         }
         show_bound(&mut claim, &volume);
+        resize::request(&state, &mut claim, &volume);
     } else if let Some(volume) = offered.find(|volume| suits(volume, &old) && !old.has("metadata.deletionTimestamp")) {
         bind(write, &mut claim, volume)?;
     } else {
@@ -179,17 +180,21 @@ pub(super) fn bind(write: &mut Write<'_>, claim: &mut Value, mut volume: Value) 
     set_phase(write, &mut volume, "Bound");
     claim.at_mut("metadata.annotations")[BIND_COMPLETED] = "yes".into();
     claim.set("spec.volumeName", volume.text("metadata.name"));
-    let settings = mounts::settings(claim.text("metadata.namespace"), &volume);
+    let settings = mounts::settings(claim, &volume);
     set_settings(write.state(), claim, Some(settings));
     show_bound(claim, &volume);
     document::put(write, ResourceType::named(VOLUME), &volume)
 }
 
 fn show_bound(claim: &mut Value, volume: &Value) {
+    let was_bound = claim.text("status.phase") == "Bound";
     claim.set("status.phase", "Bound");
     claim.set("status.accessModes", volume.at("spec.accessModes").clone());
-    claim.set_or_omit("status.currentVolumeAttributesClassName", volume.text(ATTRIBUTES_CLASS));
-    claim.set("status.capacity", volume.at("spec.capacity").clone());
+    // Afterwards, they change when a resizer or a node has carried out a change of the volume.
+    if !was_bound {
+        claim.set_or_omit("status.currentVolumeAttributesClassName", volume.text(ATTRIBUTES_CLASS));
+        claim.set("status.capacity", volume.at("spec.capacity").clone());
+    }
 }
 
 fn set_phase(write: &Write<'_>, volume: &mut Value, phase: &str) {
@@ -212,6 +217,8 @@ pub(crate) fn sync_volume(write: &mut Write<'_>, name: &str) -> Result<(), Statu
     };
     let (phase, reclaim) = match claim_of(write.state(), &volume) {
         Some(claim) if is_bound(&volume, &claim) => ("Bound", Reclaim::Keep),
+        // A provisioner deletes a released volume, which a node may still have staged.
+        None if csi::has_attachments(write.state(), &volume) => return Ok(()),
         None if !volume.text("spec.claimRef.uid").is_empty() => match reclaim_of(&volume) {
             Reclaim::Fail(why) => ("Failed", Reclaim::Fail(why)),
             other @ (Reclaim::Keep | Reclaim::Delete) => ("Released", other),
@@ -254,7 +261,7 @@ enum Reclaim {
 /// Follows the volume plugins of Kubernetes, except that nothing is recycled.
 fn reclaim_of(volume: &Value) -> Reclaim {
     let provisioner = volume.at("metadata.annotations")[PROVISIONED_BY].text("");
-    let is_external = !provisioner.is_empty() && !provisioner.starts_with("kubernetes.io/");
+    let is_external = volume.has("spec.csi") || (!provisioner.is_empty() && !provisioner.starts_with("kubernetes.io/"));
     match (
         volume.text(reclaim::VOLUME_POLICY),
         volume.at("spec.hostPath.path").as_str(),

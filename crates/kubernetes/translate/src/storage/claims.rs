@@ -21,6 +21,15 @@ pub(crate) const FINALIZER: &str = "kubernetes.io/pvc-protection";
 /// The part of the status that clients can write.
 const CONDITIONS: &str = "status.conditions";
 
+/// The further parts that a resizer writes for a submitted volume.
+const RESIZER_STATUS: [&str; 5] = [
+    "status.capacity",
+    "status.allocatedResources",
+    "status.allocatedResourceStatuses",
+    "status.currentVolumeAttributesClassName",
+    "status.modifyVolumeStatus",
+];
+
 pub(crate) struct Claims;
 
 impl Handler for Claims {
@@ -86,8 +95,10 @@ impl Handler for Claims {
             stored.set_or_omit(field, known.at(field).clone());
         }
         if subresource == "status" {
-            stored.remove_at(CONDITIONS);
-            stored.set_or_omit(CONDITIONS, new.at(CONDITIONS).clone());
+            let is_submitted = static_of(&known).is_some();
+            for field in RESIZER_STATUS.into_iter().filter(|_| is_submitted).chain([CONDITIONS]) {
+                stored.set_or_omit(field, new.at(field).clone());
+            }
         }
         if class_name(new).is_none() {
             stored.set("spec.storageClassName", default_class_name(write.state()));

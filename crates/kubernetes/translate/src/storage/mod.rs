@@ -6,12 +6,14 @@
 mod binding;
 mod capacity;
 mod claims;
+pub(crate) mod csi;
 mod first_consumers;
 mod mounts;
 mod pending;
 mod policies;
 mod provisioned;
 mod reclaim;
+pub(crate) mod resize;
 mod settings;
 pub(crate) mod stateful_sets;
 mod volumes;

@@ -11,10 +11,11 @@ use gantry_model::spec::{Constraint, ConstraintSet, HostPathType, MountKind, Pro
 use gantry_state::{Key, Object, Op, State};
 use serde_json::{Value, json};
 
+use super::csi;
 use crate::input::host_path_type;
 use crate::{Write, node_terms};
 
-/// The sources of a volume that nodes can mount.
+/// The sources of a volume that nodes mount without a driver.
 pub(super) const SOURCES: [&str; 3] = ["spec.hostPath", "spec.local", "spec.nfs"];
 
 /// Returns the terms of a volume's node affinity; `None` if constraints cannot express them.
@@ -49,23 +50,19 @@ fn constraint_set(term: &Value) -> Option<ConstraintSet> {
 
 /// Returns why no pod can mount a volume, if so.
 pub(super) fn obstacle(volume: &Value) -> Option<String> {
-    const SUPPORTED: &str = "Gantry mounts hostPath, local and nfs volumes";
-    if let Some(driver) = volume.at("spec.csi.driver").as_str() {
-        Some(format!(
-            "driver name {driver} not found in the list of registered CSI drivers: {SUPPORTED}"
-        ))
-    } else if !SOURCES.iter().any(|source| volume.has(source)) {
-        Some(SUPPORTED.to_string())
-    } else if volume.text("spec.volumeMode") == "Block" {
-        Some("it has the volumeMode Block: use Filesystem".to_string())
+    let has_driver = csi::volume_id(volume).is_some();
+    if !has_driver && !SOURCES.iter().any(|source| volume.has(source)) {
+        Some("Gantry mounts csi, hostPath, local and nfs volumes".to_string())
+    } else if !has_driver && volume.text("spec.volumeMode") == "Block" {
+        Some("it has the volumeMode Block: use Filesystem, or a CSI driver".to_string())
     } else {
         let why = "Gantry cannot match the values in spec.nodeAffinity";
         nodes(volume).is_none().then(|| why.to_string())
     }
 }
 
-/// Returns the settings of a claim in `namespace` that is bound to a volume.
-pub(super) fn settings(namespace: &str, volume: &Value) -> StaticClaim {
+/// Returns the settings of a claim that is bound to a volume.
+pub(super) fn settings(claim: &Value, volume: &Value) -> StaticClaim {
     let bind = |path: &str, path_type: Option<HostPathType>| MountKind::Bind {
         source: volume.text(path).to_string(),
         create_host_path: path_type.is_none(),
@@ -73,7 +70,16 @@ pub(super) fn settings(namespace: &str, volume: &Value) -> StaticClaim {
         subpath: None,
         path_type,
     };
-    let source = if volume.has("spec.hostPath") {
+    let csi_volume = csi::bound_volume(claim, volume);
+    let source = if let Some(csi_volume) = &csi_volume {
+        Some(MountKind::Volume {
+            name: None,
+            node_name: Some(csi_volume.claim.clone()),
+            no_copy: true,
+            subpath: None,
+            device: None,
+        })
+    } else if volume.has("spec.hostPath") {
         Some(bind(
             "spec.hostPath.path",
             host_path_type(volume.text("spec.hostPath.type")),
@@ -81,7 +87,9 @@ pub(super) fn settings(namespace: &str, volume: &Value) -> StaticClaim {
     } else if volume.has("spec.local") {
         Some(bind("spec.local.path", Some(HostPathType::Directory)))
     } else {
-        volume.has("spec.nfs").then(|| share(namespace, volume))
+        volume
+            .has("spec.nfs")
+            .then(|| share(claim.text("metadata.namespace"), volume))
     };
     let nodes = nodes(volume);
     let obstacle = obstacle(volume);
@@ -89,9 +97,10 @@ pub(super) fn settings(namespace: &str, volume: &Value) -> StaticClaim {
         volume: Some(volume.text("metadata.name").to_string()),
         source: source.filter(|_| obstacle.is_none()),
         hint: obstacle.unwrap_or_default(),
-        is_read_only: volume.is_true("spec.nfs.readOnly"),
+        is_read_only: volume.is_true("spec.nfs.readOnly") || csi::is_read_only(claim, volume),
         applies_fs_group: volume.has("spec.local"),
         nodes: nodes.unwrap_or_default(),
+        csi: csi_volume.map(Box::new),
         ..StaticClaim::default()
     }
 }

@@ -182,10 +182,20 @@ pub(crate) fn event_of(write: &Write<'_>, old: &Value) -> Option<Value> {
         return None;
     }
     let (reason, _) = explain(write.state(), &claim);
+    let mut event = claim_event(write, &claim, SOURCE, &format!("{reason:?}"), &message);
+    if reason == Reason::ProvisioningFailed {
+        event.set("type", "Warning");
+    }
+    Some(event)
+}
+
+/// Returns a new event of the type `Normal` about a claim.
+pub(super) fn claim_event(write: &Write<'_>, claim: &Value, source: &str, reason: &str, message: &str) -> Value {
+    let key = ObjectKey::of(claim);
     let uid = uid::generate(write.env);
     let stem = truncate(&key.name, CLAIM_NAME_LENGTH_MAX).trim_end_matches(['-', '.']);
     let now = format_time(write.env.now().0);
-    Some(json!({
+    json!({
         "kind": KubeKind::Event,
         "apiVersion": "v1",
         "metadata": {"name": format!("{stem}.{uid}"), "namespace": key.namespace, "uid": uid},
@@ -193,13 +203,13 @@ pub(crate) fn event_of(write: &Write<'_>, old: &Value) -> Option<Value> {
             "kind": KubeKind::PersistentVolumeClaim, "apiVersion": "v1",
             "namespace": key.namespace, "name": key.name, "uid": claim.text("metadata.uid"),
         },
-        "reason": format!("{reason:?}"),
+        "reason": reason,
         "message": message,
-        "source": {"component": SOURCE},
+        "source": {"component": source},
         "firstTimestamp": now,
         "lastTimestamp": now,
         "count": 1,
-        "type": if reason == Reason::ProvisioningFailed { "Warning" } else { "Normal" },
-        "reportingComponent": SOURCE,
-    }))
+        "type": "Normal",
+        "reportingComponent": source,
+    })
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::provisioned::{self, is_listed, record_named};
 use super::reclaim::volume_name;
-use super::{VOLUME_FINALIZER, binding, mounts, records};
+use super::{VOLUME_FINALIZER, binding, csi, mounts, records};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document};
 
 pub(crate) struct Volumes;
@@ -91,7 +91,10 @@ impl Handler for Volumes {
         let record = record_named(write.state(), &key.name)
             .filter(|_| document::stored(write.state(), resource, &key).is_none());
         let Some(record) = record.cloned() else {
-            if !old.has("metadata.deletionTimestamp") && !binding::has_claim(write.state(), old) {
+            if !old.has("metadata.deletionTimestamp")
+                && !binding::has_claim(write.state(), old)
+                && !csi::has_attachments(write.state(), old)
+            {
                 let mut unprotected = old.clone();
                 set_protection(&mut unprotected, false);
                 document::put(write, resource, &unprotected)?;

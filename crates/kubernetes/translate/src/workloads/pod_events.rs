@@ -3,6 +3,7 @@
 
 use gantry_kube_objects::KubeKind;
 use gantry_model::Timestamp;
+use gantry_model::csi::{CsiAttachment, CsiPhase};
 use gantry_model::explain::{Blocker, WaitReason};
 use gantry_model::object::{NodeStatus, Replica, ReplicaStatus, Service, StopCause};
 use gantry_model::phase::{Desired, ObservedContainer, Phase, RunState, StateReason};
@@ -32,6 +33,8 @@ pub(crate) enum Reason {
     DeadlineExceeded,
     SuccessfulCreate,
     SuccessfulDelete,
+    SuccessfulAttachVolume,
+    FailedAttachVolume,
 }
 
 impl Reason {
@@ -45,6 +48,7 @@ impl Reason {
                 | Self::Killing
                 | Self::SuccessfulCreate
                 | Self::SuccessfulDelete
+                | Self::SuccessfulAttachVolume
         )
     }
 }
@@ -85,6 +89,8 @@ pub(crate) fn of(state: &State, replica: &Replica) -> Vec<PodEvent> {
     let mut events = Vec::from_iter(pod_problem(state, service, replica));
     events.extend(of_controller(state, service, spec, replica));
     let Some(node) = replica.node else { return events };
+    events.extend(attach_success(state, replica));
+    events.extend(attach_problem(state, spec, replica));
     let may_have_problems = replica.is_active() && !replica.is_ready() && state.is_ready(node);
     let template = &spec.template;
     let statuses = replica.observed.container_statuses(template);
@@ -107,6 +113,40 @@ pub(crate) fn of(state: &State, replica: &Replica) -> Vec<PodEvent> {
         }
     }
     events
+}
+
+/// Returns the event for the volumes that drivers have attached to a pod's node.
+fn attach_success(state: &State, replica: &Replica) -> Option<PodEvent> {
+    let attached: Vec<&CsiAttachment> = replica
+        .csi_volumes()
+        .filter_map(|volume| state.csi_attachment(&volume.id, replica.node?))
+        .filter(|attachment| attachment.phase == CsiPhase::Attached && !attachment.skips_attach)
+        .collect();
+    let at = attached.iter().map(|attachment| attachment.since).max()?;
+    let names = Vec::from_iter(
+        attached
+            .iter()
+            .map(|attachment| format!("{:?}", attachment.volume.name)),
+    );
+    let message = format!("AttachVolume.Attach succeeded for volume {}", names.join(", "));
+    (replica.holds_resources() && at >= replica.created_at)
+        .then(|| PodEvent::new(Reason::SuccessfulAttachVolume, message, at))
+}
+
+/// Returns the event for a volume that the driver fails to attach, or that another node has.
+fn attach_problem(state: &State, spec: &ServiceSpec, replica: &Replica) -> Option<PodEvent> {
+    let volumes = replica.csi_volumes().filter(|_| replica.is_active());
+    let mut attachments = volumes.flat_map(|volume| state.csi_attachments_of(&volume.id));
+    let obstacle = attachments.find(|attachment| match replica.node == Some(attachment.node) {
+        true => attachment.failure.is_some(),
+        false => !attachment.volume.is_multi_node,
+    })?;
+    let message = messages::explanation(&gantry_reconcile::explain_attachment(state, replica)?, spec);
+    Some(PodEvent::new(
+        Reason::FailedAttachVolume,
+        message,
+        obstacle.since.max(replica.created_at),
+    ))
 }
 
 /// Returns the events that a pod's controller has for creating it, and for deleting it in a scale-in or an update.

@@ -10,6 +10,7 @@ mod certificates;
 mod claims;
 mod cluster;
 mod cron_jobs;
+mod csi_objects;
 mod deployments;
 mod events;
 mod flow_control;

@@ -442,10 +442,7 @@ fn a_volume_is_released_after_its_pod_has_exited_and_serves_no_new_claim_until_i
 #[test]
 fn statuses_can_be_written_and_a_deleted_volume_goes_after_its_claim() {
     let mut cluster = Cluster::new();
-    cluster.apply(
-        VOLUME,
-        &volume("1Gi", "csi: {driver: disks.example.com, volumeHandle: a}"),
-    );
+    cluster.apply(VOLUME, &volume("1Gi", "flexVolume: {driver: example.com/disks}"));
     cluster.assert_warned("no pod can mount");
     assert_eq!(
         cluster.get(VOLUME)["metadata"]["finalizers"][0],
@@ -454,7 +451,7 @@ fn statuses_can_be_written_and_a_deleted_volume_goes_after_its_claim() {
     cluster.apply(CLAIM, CLASSLESS);
     cluster.apply("Pod/a", MOUNT);
     let waiting = cluster.get("Pod/a")["status"].to_string();
-    assert!(waiting.contains("disks.example.com not found"), "{waiting}");
+    assert!(waiting.contains("Gantry mounts csi"), "{waiting}");
     cluster.delete("Pod/a");
     let condition = "status: {conditions: [{type: Checked, status: 'True'}]}";
     cluster.try_patch(CLAIM, "status", condition).unwrap();
@@ -470,7 +467,7 @@ fn statuses_can_be_written_and_a_deleted_volume_goes_after_its_claim() {
 }
 
 #[test]
-fn the_objects_of_csi_drivers_are_stored_with_a_warning() {
+fn the_objects_of_csi_drivers_are_stored_without_a_warning() {
     let mut cluster = Cluster::new();
     for (object, yaml) in [
         ("CSIDriver/a", "spec: {podInfoOnMount: true}"),
@@ -483,7 +480,7 @@ fn the_objects_of_csi_drivers_are_stored_with_a_warning() {
         ("VolumeAttributesClass/a", "{driverName: a, parameters: {a: b}}"),
     ] {
         cluster.apply(object, yaml);
-        cluster.assert_warned("no CSI drivers");
+        assert_eq!(cluster.warnings, [""; 0], "{object}");
     }
     assert!(cluster.get("CSIDriver/a").is_true("spec.attachRequired"));
     cluster

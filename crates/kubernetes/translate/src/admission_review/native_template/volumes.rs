@@ -3,6 +3,7 @@
 use gantry_kube_objects::Json;
 use gantry_kube_objects::quantity::Quantity;
 use gantry_model::ByteSize;
+use gantry_model::csi::CsiInlineVolume;
 use gantry_model::spec::{
     ContainerSpec, DataKind, DataMount, DataReference, Delivery, DeviceSpec, FileSource, ImageMount, Mount, MountKind,
     ProjectMount, ProjectedFile, Projection, Propagation, SharedMount, SharedVolume, TokenProjection, VolumeDevice,
@@ -202,11 +203,25 @@ pub(super) fn add_shared(pod: &mut Value, volume: &SharedVolume) {
         (Some(Projection { files }), _) => {
             json!({"projected": {"sources": Vec::from_iter(files.iter().map(show_file))}})
         }
-        (None, Some(csi)) => json!({"csi": {"driver": csi.driver, "volumeAttributes": csi.attributes}}),
+        (None, Some(csi)) => show_inline(csi),
         (None, None) => empty_dir(*memory, *size),
     };
     shown.set("name", format!("shared-{name}"));
     push(pod, "spec.volumes", shown);
+}
+
+fn show_inline(volume: &CsiInlineVolume) -> Value {
+    let CsiInlineVolume {
+        driver,
+        fs_type,
+        attributes,
+        is_read_only,
+        publish_secret,
+    } = volume;
+    let mut shown = json!({"csi": {"driver": driver, "readOnly": is_read_only, "volumeAttributes": attributes}});
+    shown.set_or_omit("csi.fsType", fs_type.as_str());
+    set_given(&mut shown, "csi.nodePublishSecretRef.name", publish_secret.as_deref());
+    shown
 }
 
 fn show_file(ProjectedFile { path, source, mode: _ }: &ProjectedFile) -> Value {

@@ -391,6 +391,9 @@ impl Cluster {
             transaction =
                 gantry_kube_translate::collect(&self.state, &self.env, &|_| gantry_kube_translate::Verdict::Passed);
         }
+        if transaction.ops.is_empty() {
+            transaction = gantry_kube_translate::sync_csi(&self.state, &self.env);
+        }
         if !transaction.ops.is_empty() {
             self.commit(&transaction);
         }

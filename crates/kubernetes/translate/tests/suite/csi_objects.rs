@@ -83,6 +83,7 @@ fn a_volume_is_granted_after_its_attach_and_released_after_its_detach() {
     let volume = attachment(&cluster).volume;
     assert_eq!((volume.fs_type.as_str(), volume.is_multi_node), ("xfs", false));
     assert_eq!(volume.stage_secret.unwrap().namespace, "storage");
+    cluster.set_ready("a", false);
     set_status(&mut cluster, REQUEST, "attachError: {message: no slot}");
     assert_eq!(attachment(&cluster).phase, CsiPhase::Attaching);
     assert!(event(&cluster, "FailedAttachVolume").contains("no slot"));

@@ -181,6 +181,7 @@ fn cluster(name: &str) -> Option<Method> {
         "RestoreVolume" => write(volumes::restore_volume),
         "PromoteVolume" => write(volumes::promote_volume),
         "ListRecoverableVolumes" => unary(Rule::Fixed(CREATE, NODES_PROXY, Scope::Cluster), Audit::Read),
+        "DeleteCsiVolume" => write(volumes::delete_csi_volume),
         "UndeleteVolume" => unary(by_request(volumes::undelete_volume), Audit::Before),
         "ListMachinePools" => cluster_list(NODES),
         "RemoveNode" => cluster_write(DELETE, NODES),

@@ -54,6 +54,10 @@ pub fn promote_volume(request: api::PromoteVolumeRequest) -> Derived {
     Ok(requirement)
 }
 
+pub fn delete_csi_volume(request: api::DeleteCsiVolumeRequest) -> Derived {
+    Ok(Requirement::new(CREATE, NODES_PROXY, Scope::Cluster).targeting(&request.name))
+}
+
 pub fn undelete_volume(request: api::UndeleteVolumeRequest) -> Derived {
     Ok(Requirement::new(CREATE, NODES_PROXY, Scope::Cluster).targeting(&request.copy))
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use gantry_kube_translate::csi_volumes::trash;
 use gantry_leader::admission::Decision;
 use gantry_leader::volumes::deletion::{self, Step};
 use gantry_leader::volumes::renaming;
@@ -27,6 +28,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between searches for expendable copies, each of which reads the copies of all nodes.
 const PURGE_INTERVAL: Duration = Duration::from_secs(3);
 
+/// Interval between searches for expired CSI volumes, each of which reads the submitted PersistentVolumes.
+const TRASH_INTERVAL: Duration = Duration::from_secs(100);
+
 /// Number of copies that are removed from each node after one such search.
 const PURGE_BATCH: usize = 32;
 
@@ -41,6 +45,7 @@ pub async fn remove_volumes(context: Arc<Context>) {
     tokio::join!(
         delete_volumes(&context),
         rename_volumes(&context),
+        empty_trash(&context),
         purge_copies(&context)
     );
 }
@@ -154,6 +159,22 @@ async fn purge_copies(context: &Context) {
             tracing::warn!(%error, copy = name, "failed to remove the copy of a volume; retrying");
             retries.postpone((node, name), context.env.as_ref());
         }
+    }
+}
+
+/// Never returns.
+async fn empty_trash(context: &Context) {
+    loop {
+        let now = context.clock_history.load().now_for(COPY_RETENTION);
+        match context
+            .commit_step(|state| trash::expire(state, context.env.as_ref(), now))
+            .await
+        {
+            Ok(true) => continue,
+            Ok(false) => {}
+            Err(error) => tracing::warn!(%error, "failed to remove an expired volume from the trash; retrying"),
+        }
+        tokio::time::sleep(TRASH_INTERVAL).await;
     }
 }
 

@@ -165,6 +165,7 @@ impl Context {
         }
         policy::check_write(state, &mut decision.transaction, has_host_access)?;
         gantry_kube_translate::verbs::check_limits(state, &mut decision.transaction)?;
+        gantry_kube_translate::csi_volumes::admit(state, decision)?;
         editors::check(state, decision)
     }
 

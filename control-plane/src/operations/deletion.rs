@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use futures::StreamExt;
 use gantry_auth::verb::DELETE;
 use gantry_auth::{Attributes, Authorizer, Scope};
+use gantry_kube_translate::Write;
 use gantry_leader::admission::volume_deletion::{Disposition, Selection};
 use gantry_leader::admission::{self, Decision, DeleteScope};
 use gantry_model::container::Volume;
@@ -14,7 +15,7 @@ use gantry_model::{ApiError, Name, NodeId};
 use gantry_proto::api::{DeleteServicesReply, DeleteServicesRequest, DeletedVolume, VolumeDisposition};
 use gantry_state::State;
 
-use super::messages;
+use super::{csi_volumes, messages};
 use crate::agents::node_volumes::{self, CONCURRENT_NODES_MAX};
 use crate::context::Context;
 use crate::context::current_call::Call;
@@ -60,6 +61,9 @@ pub async fn delete(context: &Context, request: DeleteServicesRequest) -> Result
             .into_iter()
             .map(|(place, disposition)| encode(state, place, disposition))
             .collect();
+        let write = Write::new(state, env, &call.principal, &[]);
+        let claimed = csi_volumes::delete_selected(write, &namespace, &selection, &mut decision)?;
+        reply.volumes.extend(claimed);
         Ok(decision)
     };
     let decide = |state: &State| -> Result<Decision, ApiError> {

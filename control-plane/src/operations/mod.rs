@@ -14,6 +14,7 @@ pub mod ca;
 mod commit;
 pub mod conditions;
 pub mod consolidation;
+pub mod csi_volumes;
 pub mod data;
 pub mod deletion;
 pub mod dynamic_admission;

@@ -9,6 +9,7 @@ use gantry_model::object::{Node, NodeStatus};
 use gantry_model::volume_copy::CopyKind;
 use gantry_proto::api::{Empty, RecoverableVolume, RecoverableVolumes, UndeleteVolumeRequest};
 
+use super::csi_volumes;
 use crate::agents::node_volumes::{self, CONCURRENT_NODES_MAX};
 use crate::context::Context;
 use crate::context::lookup;
@@ -34,12 +35,16 @@ pub async fn list(context: &Context) -> Result<RecoverableVolumes, ApiError> {
         })
     };
     let mut volumes: Vec<RecoverableVolume> = all.iter().filter_map(describe).collect();
+    volumes.extend(csi_volumes::recoverable(&context.raft.state()));
     volumes.sort_by_key(|row| (row.volume.clone(), Reverse(row.expires_at_ms)));
     Ok(RecoverableVolumes { volumes, missing_nodes })
 }
 
 /// Serves `Cluster.UndeleteVolume`.
 pub async fn undelete(context: &Context, request: UndeleteVolumeRequest) -> Result<Empty, ApiError> {
+    if request.node.is_empty() {
+        return csi_volumes::undelete(context, &request.copy).await;
+    }
     let node = {
         let state = context.raft.linearizable().await?;
         lookup::node(&state, &request.node)?.clone()

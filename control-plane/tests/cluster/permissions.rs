@@ -551,7 +551,7 @@ fn images(table: &mut Table) {
 
 fn nodes(table: &mut Table) {
     table.service = "gantry.api.v1.Cluster";
-    table.add_empty("ListRecoverableVolumes UndeleteVolume", CLUSTER_ADMINS);
+    table.add_empty("ListRecoverableVolumes UndeleteVolume DeleteCsiVolume", CLUSTER_ADMINS);
     table.service = "gantry.api.v1.Engine";
     let methods = "CreateContainer StartContainer StopContainer RestartContainer KillContainer PauseContainer UnpauseContainer \
         WaitContainer RemoveContainer RenameContainer ConnectNetwork DisconnectNetwork UpdateContainer ListContainers \

@@ -29,9 +29,9 @@ use crate::context::watch_engine::ResponseStream;
 use crate::context::{Context, Cost};
 use crate::membership::identities;
 use crate::operations::{
-    applications, deletion, events, exec, explain, image_removal, image_transfer, lists, logs, machines, members,
-    nodes, plan, releases, services, settings, suspension, tags, tokens, volume_backups, volume_moves, volume_recovery,
-    workloads,
+    applications, csi_volumes, deletion, events, exec, explain, image_removal, image_transfer, lists, logs, machines,
+    members, nodes, plan, releases, services, settings, suspension, tags, tokens, volume_backups, volume_moves,
+    volume_recovery, workloads,
 };
 
 /// The cluster API of one server.
@@ -297,6 +297,10 @@ impl Cluster for ClusterService {
 
     async fn list_recoverable_volumes(&self, _: Request<Empty>) -> RpcResult<api::RecoverableVolumes> {
         respond(volume_recovery::list(&self.context).await)
+    }
+
+    async fn delete_csi_volume(&self, request: Request<api::DeleteCsiVolumeRequest>) -> RpcResult<Empty> {
+        respond(csi_volumes::delete(&self.context, request.into_inner()).await)
     }
 
     async fn undelete_volume(&self, request: Request<api::UndeleteVolumeRequest>) -> RpcResult<Empty> {

@@ -15,6 +15,11 @@ impl State {
         self.indexes.claim_settings.get(volume).map(AsRef::as_ref)
     }
 
+    /// The volumes of the claims that have settings.
+    pub fn claims_with_settings(&self) -> impl Iterator<Item = &str> {
+        self.indexes.claim_settings.keys().map(String::as_str)
+    }
+
     /// The state of a claim that gets no provisioned volume.
     #[must_use]
     pub fn static_claim(&self, volume: &str) -> Option<&StaticClaim> {

@@ -4,12 +4,13 @@
 //! The record of a deleted claim's volume gets a [`released_key`], so that a later claim of that name does not find it.
 //! A retained volume is renamed to that key when such a claim exists.
 
+use std::collections::BTreeMap;
 use std::hash::Hasher;
 
 use crate::ReplicaId;
 use crate::resource::{ClaimSettings, GenericType, Kind, Resource, ResourceKey, Spec};
 use crate::slot::Slot;
-use crate::spec::{ServiceSpec, VOLUME_SLOT, object_uid};
+use crate::spec::{MountKind, ServiceSpec, VOLUME_SLOT, VolumePolicy, object_uid};
 
 const PLURAL: &str = "persistentvolumeclaims";
 
@@ -76,6 +77,17 @@ pub fn claim_of(volume: &str) -> Option<(&str, String)> {
     (volume_of(namespace, &claim) == volume).then_some((namespace, claim))
 }
 
+/// Returns the namespace in the name or template of a claim's volume, or in an [`ephemeral_volume`]. It is not expanded, so one that
+/// depends on the slot equals no namespace.
+#[must_use]
+pub fn claim_namespace(volume: &str) -> Option<&str> {
+    let (namespace, key) = original_name(volume).rsplit_once('_')?;
+    let is_claim = ["PVC.", "STS.", EPHEMERAL]
+        .into_iter()
+        .any(|prefix| key.starts_with(prefix));
+    is_claim.then_some(namespace)
+}
+
 /// Returns the volume of a resource if that is a claim.
 #[must_use]
 pub fn volume_of_resource(key: &ResourceKey) -> Option<String> {
@@ -105,6 +117,28 @@ impl ServiceSpec {
     #[must_use]
     pub fn may_have_claims(&self) -> bool {
         self.behavior.claimed_volumes() || !self.placement.attached_volumes.is_empty()
+    }
+
+    /// Returns the policies that have a class, by the name or per-slot template in the mounts of their volumes.
+    #[must_use]
+    pub fn class_volumes(&self) -> BTreeMap<&str, &VolumePolicy> {
+        let mut volumes = BTreeMap::new();
+        for policy in self.volume_policies.iter().filter(|policy| policy.class.is_some()) {
+            for mount in self.containers().flat_map(|container| &container.mounts) {
+                if matches!(&mount.kind, MountKind::Volume { name: Some(name), .. } if *name == policy.volume) {
+                    volumes.insert(mount.kind.node_name().unwrap_or_default(), policy);
+                }
+            }
+        }
+        volumes
+    }
+
+    /// Iterates over the volumes that the numbered slots have for a name or per-slot template, each once.
+    pub fn volume_instances(&self, pattern: &str) -> impl Iterator<Item = String> {
+        let count = if pattern.contains(VOLUME_SLOT) { usize::MAX } else { 1 };
+        self.numbered_slots()
+            .take(count)
+            .map(move |slot| slot.volume_name(pattern))
     }
 
     /// Iterates over the volumes of the claims that a slot mounts. May contain duplicates.

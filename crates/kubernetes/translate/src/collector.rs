@@ -11,6 +11,7 @@ pub mod aggregated;
 pub mod checks;
 mod claims;
 pub mod csi;
+mod declared_claims;
 mod ephemeral;
 mod job_history;
 mod pods;
@@ -26,6 +27,7 @@ use gantry_model::{ServiceId, Uid};
 use gantry_state::{Key, Object, Op, State, Transaction};
 
 use self::checks::{Check, GARBAGE_COLLECTOR, NAMESPACE_CONTROLLER, Verdict};
+use crate::csi_volumes::trash;
 use crate::document::{FINALIZER_CLEANUP, FINALIZER_FOREGROUND};
 use crate::{
     DeleteOptions, ObjectKey, Propagation, Write, certificates, document, namespaces, network, provided, storage,
@@ -154,6 +156,8 @@ pub fn collect(state: &State, env: &dyn Env, ask: &dyn Fn(Check) -> Verdict) -> 
         batch.add(|write| token_secrets::refresh(write, stored));
     }
     claims::manage(state, &mut batch, ask);
+    // This must see a volume that the batch has moved to the trash.
+    declared_claims::manage(&batch.write.state().clone(), &mut batch);
     ephemeral::manage(state, &mut batch, ask);
     claims::bind(state, &mut batch);
     batch.write.finish().0
@@ -280,7 +284,13 @@ fn remove_leftovers(state: &State, batch: &mut Batch<'_>, deleted: &Resource, fi
             write.add(step).ok()
         });
     }
-    keys.is_empty()
+    let mut volumes = trash::entries(state);
+    volumes.retain(|entry| entry.namespace() == namespace.as_str() && !entry.is_orphaned());
+    let is_done = keys.is_empty() && volumes.is_empty();
+    for entry in volumes {
+        batch.add(|write| entry.orphan(write).ok());
+    }
+    is_done
 }
 
 /// Removes a finalizer, and with the last one the resource.

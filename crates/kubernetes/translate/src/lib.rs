@@ -12,6 +12,7 @@ mod appearance;
 mod built_in;
 mod certificates;
 mod collector;
+pub mod csi_volumes;
 mod data;
 pub mod document;
 pub mod events;

@@ -21,14 +21,15 @@ const REFRESH_MS = 15_000;
 
 function Actions({ row, refresh }: { row: RecoverableVolume; refresh: () => void }) {
   const { volume, copy, node, obstacle } = row;
+  const place = node && ` on ${node}`;
   const mayReplace = useCan("update", "volumes");
   const question = {
     title: `Undelete ${volume}?`,
     label: "Undelete",
-    body: `It becomes a volume on ${node} again, and a service that mounts it starts on this data.`,
+    body: `It becomes a volume${place} again, and a service that mounts it starts on this data.`,
     isHarmless: true,
     run: () => call(Cluster.method.undeleteVolume, { copy, node }).then(refresh),
-    done: `Recovered ${volume} on ${node}`,
+    done: `Recovered ${volume}${place}`,
   };
   return (
     <>
@@ -37,7 +38,7 @@ function Actions({ row, refresh }: { row: RecoverableVolume; refresh: () => void
       </DialogButton>
       <DialogButton
         small
-        when={mayReplace && obstacle !== ""}
+        when={mayReplace && obstacle !== "" && node !== ""}
         dialog={(props) => <AdoptDialog {...props} namespace="" {...{ volume, copy, node }} />}
       >
         Use this copy

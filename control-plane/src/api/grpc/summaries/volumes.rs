@@ -1,6 +1,8 @@
 //! The volumes of services.
 
-use gantry_leader::volumes::deletion::is_left_behind;
+use gantry_kube_translate::csi_volumes::Claim;
+use gantry_leader::volumes::deletion::{is_left_behind, users};
+use gantry_model::csi::CsiAttachment;
 use gantry_model::object::VolumeRecord;
 use gantry_model::resource::{Kind, Spec};
 use gantry_model::spec::LocalKind;
@@ -8,7 +10,7 @@ use gantry_model::volume_move::Origin;
 use gantry_model::{ApiError, NodeId};
 use gantry_proto::Convert;
 use gantry_proto::api::SummaryCondition::{Degraded, Failed, Healthy, Inactive, Progressing};
-use gantry_proto::api::{SummariesRequest, VolumeSummaries, VolumeSummary};
+use gantry_proto::api::{ClusterVolume, SummariesRequest, VolumeStatus, VolumeSummaries, VolumeSummary};
 use gantry_reconcile::copies;
 use gantry_state::State;
 
@@ -20,15 +22,33 @@ use crate::agents::volume_backups;
 /// The number of volumes in the detail of a node.
 const ON_NODE_MAX: usize = 200;
 
+/// A volume in a list.
+enum Row<'a> {
+    Local(&'a VolumeRecord),
+    Csi(Box<Claim>),
+}
+
 pub fn list(reader: &Reader<'_>, request: &SummariesRequest) -> Result<VolumeSummaries, ApiError> {
     let state = reader.state;
     let window = Window::new(request.window.as_ref())?;
-    let mut rows = select(reader, &request.namespace, |_| true);
-    rows.retain(|(record, status)| {
-        let searched = || format!("{} {} {}", record.user, record.key, node_name(state, record));
-        window.admits(status.condition, searched)
+    let local = select(reader, &request.namespace, |_| true).into_iter();
+    let mut rows: Vec<_> = local.map(|(record, status)| (Row::Local(record), status)).collect();
+    let namespaces = reader.namespaces(&[Kind::Volume.plural()], &request.namespace);
+    for claim in Claim::list(state, |namespace| namespaces.contains(namespace)) {
+        let status = claim_status(state, &claim);
+        rows.push((Row::Csi(Box::new(claim)), status));
+    }
+    rows.sort_by_key(|(_, status)| problems_first(status.condition));
+    rows.retain(|(row, status)| {
+        window.admits(status.condition, || match row {
+            Row::Local(record) => format!("{} {} {}", record.user, record.key, node_name(state, record)),
+            Row::Csi(claim) => format!("{} {}", claim.volume, claim.class()),
+        })
     });
-    let (volumes, total) = window.page(rows, |(record, status)| summary(state, record, &status));
+    let (volumes, total) = window.page(rows, |(row, status)| match row {
+        Row::Local(record) => summary(state, record, &status),
+        Row::Csi(claim) => Some(claim_summary(state, &claim, &status)),
+    });
     Ok(VolumeSummaries {
         freshness: None,
         volumes: volumes.into_iter().flatten().collect(),
@@ -55,6 +75,7 @@ fn select<'a>(
     let records = state.volumes("").filter(|record| {
         record.kind != LocalKind::Bind && is_selected(record) && namespaces.contains(record.user.namespace.as_str())
     });
+    let records = records.filter(|record| state.csi_volume(&record.key).is_none());
     let mut rows: Vec<_> = records.map(|record| (record, status(state, record))).collect();
     rows.sort_by_key(|&(record, ref status)| (problems_first(status.condition), &record.user.namespace));
     rows
@@ -125,5 +146,77 @@ fn summary(state: &State, record: &VolumeRecord, status: &Status<'_>) -> Option<
         check_failure: check_failure.unwrap_or_default(),
         backup_failure: backup_failure.unwrap_or_default(),
         standby_failure: standby_failure.unwrap_or_default(),
+        storage_class: None,
     })
+}
+
+fn attachment<'a>(state: &'a State, claim: &Claim) -> Option<&'a CsiAttachment> {
+    state.csi_attachments_of(&state.csi_volume(&claim.volume)?.id).next()
+}
+
+fn claim_status(state: &State, claim: &Claim) -> Status<'static> {
+    let attachment = attachment(state, claim);
+    let restore = state
+        .move_of(&claim.volume)
+        .filter(|restore| !restore.phase.has_outcome());
+    if claim.is_deleted() {
+        Status::new(
+            Progressing,
+            "deleting",
+            "its claim remains until its replicas have exited",
+        )
+    } else if let Some(unbound) = state
+        .static_claim(&claim.volume)
+        .filter(|settings| settings.csi.is_none())
+    {
+        Status::new(Progressing, "pending", unbound.hint.clone())
+    } else if let Some(failure) = attachment.and_then(|attachment| attachment.failure.as_ref()) {
+        Status::new(Failed, "failed", format!("{}: {}", failure.call, failure.message))
+    } else if attachment.is_some_and(|attachment| !state.is_ready(attachment.node)) {
+        Status::new(Degraded, "unreachable", "it is attached to a node that is down")
+    } else if let Some(restore) = restore {
+        Status::new(
+            Progressing,
+            "restoring",
+            gantry_reconcile::moves::describe(state, restore),
+        )
+    } else if attachment.is_none() && users(state, &claim.volume).is_empty() {
+        Status::new(Inactive, "retained", "no service mounts it")
+    } else {
+        Status::new(Healthy, "bound", "")
+    }
+}
+
+fn claim_summary(state: &State, claim: &Claim, status: &Status<'_>) -> VolumeSummary {
+    let attachment = attachment(state, claim);
+    let binding = VolumeStatus {
+        node: attachment
+            .map(|attachment| attachment.node.to_string())
+            .unwrap_or_default(),
+        service: users(state, &claim.volume)
+            .first()
+            .map(|user| user.name.to_string())
+            .unwrap_or_default(),
+        ..VolumeStatus::default()
+    };
+    // Only a volume with a backup policy has a record.
+    let recorded = state
+        .volume(&claim.volume)
+        .and_then(|record| summary(state, record, status));
+    VolumeSummary {
+        namespace: claim.namespace().to_string(),
+        name: claim.volume.clone(),
+        volume: Some(ClusterVolume {
+            name_on_node: claim.volume.clone(),
+            status: Some(binding),
+        }),
+        node: attachment
+            .map(|attachment| attachment.node_name.clone())
+            .unwrap_or_default(),
+        status: Some(status.message()),
+        is_unreachable: false,
+        size_limit_bytes: Some(claim.size().0),
+        storage_class: Some(claim.class().to_string()),
+        ..recorded.unwrap_or_default()
+    }
 }

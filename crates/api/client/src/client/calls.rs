@@ -87,6 +87,9 @@ calls! {
     cancel_volume_move(CancelVolumeMoveRequest) -> api::VolumeMoveReply, NonIdempotent;
     get_volume_move(GetVolumeMoveRequest) -> api::VolumeMoveReply, Idempotent;
     adopt_volume(AdoptVolumeRequest) -> api::AdoptVolumeReply, NonIdempotent;
+    list_recoverable_volumes(Empty) -> api::RecoverableVolumes, Idempotent;
+    undelete_volume(UndeleteVolumeRequest) -> api::Empty, NonIdempotent;
+    delete_csi_volume(DeleteCsiVolumeRequest) -> api::Empty, NonIdempotent;
     promote_volume(PromoteVolumeRequest) -> api::VolumeMoveReply, NonIdempotent;
     cluster_status(Empty) -> api::ClusterStatusReply, Idempotent;
     get_cluster_config(Empty) -> api::ClusterConfig, Idempotent;

@@ -7,6 +7,7 @@ pub mod build;
 pub mod changes;
 pub mod containers;
 pub mod copy;
+pub mod csi_volumes;
 pub mod deploy;
 pub mod disk_usage;
 pub mod docker_config;

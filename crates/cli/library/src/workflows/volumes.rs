@@ -9,10 +9,13 @@ use gantry_model::object::{Node, NodeStatus};
 use gantry_model::resource::{Kind, Resource, Spec};
 use gantry_model::volume_copy::CopyKind;
 use gantry_model::{ApiError, DurationMs, ErrorCode};
-use gantry_proto::api::{DeletedVolume, ListVolumesRequest, RemoveVolumeRequest, VolumeDisposition, VolumeRequest};
+use gantry_proto::api::{
+    DeleteCsiVolumeRequest, DeletedVolume, ListVolumesRequest, RemoveVolumeRequest, VolumeDisposition, VolumeRequest,
+};
 use gantry_proto::{Convert, parse_id};
 use serde_json::{Value, json};
 
+use super::csi_volumes;
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::output::{self, InspectedObject, age};
@@ -42,6 +45,11 @@ pub fn docker(volume: &Volume) -> Value {
 
 /// Returns the details of a volume on the node.
 pub async fn fetch_details(global: &Global, node: Option<&str>, name: &str) -> Result<Vec<InspectedObject>, ApiError> {
+    if node.is_none()
+        && let Some(found) = csi_volumes::inspect(global, name).await
+    {
+        return Ok(vec![found]);
+    }
     let engine = Engine::open(global, node).await?;
     let request = VolumeRequest { name: name.to_string() };
     let reply = engine.inspect_volume(request).await?;
@@ -58,6 +66,10 @@ pub async fn fetch_details(global: &Global, node: Option<&str>, name: &str) -> R
 /// Waits until the reachable nodes have removed the volumes that `delete --volumes` selected, and reports on each volume.
 pub async fn follow_removal(client: &Client, volumes: &[DeletedVolume], timeout: DurationMs) -> Outcome {
     for volume in volumes {
+        if volume.node_id.is_empty() {
+            csi_volumes::follow_removal(client, volume, timeout).await?;
+            continue;
+        }
         let name = &volume.name;
         let node = &volume.node;
         match volume.disposition() {
@@ -162,6 +174,14 @@ pub async fn purge(client: &Client, volumes: &[DeletedVolume]) -> Outcome {
             ));
         }
         if volume.disposition() != VolumeDisposition::Removed {
+            continue;
+        }
+        if volume.node_id.is_empty() {
+            let request = DeleteCsiVolumeRequest {
+                name: volume.name.clone(),
+                now: true,
+            };
+            client.cluster().delete_csi_volume(&request).await?;
             continue;
         }
         let engine = Engine::relayed(client).await?.on(parse_id("node id", &volume.node_id)?);

@@ -181,7 +181,8 @@ impl<'a> Applied<'a> {
         }
         if found.is_empty() {
             let named = self.left().filter(|record| record.kind == LocalKind::Named);
-            let previous: Vec<Alternative> = named.take(LISTED_MAX).map(|record| self.previous(record)).collect();
+            let mut previous = self.left_claims();
+            previous.extend(named.take(LISTED_MAX).map(|record| self.previous(record)));
             if !previous.is_empty() {
                 found.push(("starts without a volume that it has used".to_string(), previous));
             }
@@ -244,6 +245,7 @@ impl<'a> Applied<'a> {
             .take(LISTED_MAX)
             .map(|record| self.previous(record))
             .collect();
+        found.extend(self.left_claims());
         let named = || {
             let is_named =
                 |record: &&VolumeRecord| record.kind == LocalKind::Named && !is_anonymous_volume(&record.name);
@@ -375,6 +377,18 @@ impl<'a> Applied<'a> {
         left.into_iter()
     }
 
+    /// Like [`Self::left`], for the volumes that have a class.
+    fn left_claims(&self) -> Vec<Alternative> {
+        let stored = self.stored().filter(|_| !self.spec.is_one_off()).into_iter();
+        let volumes = stored.flat_map(|stored| stored.spec.class_volumes().into_keys());
+        let left = volumes.filter(|volume| !self.spec.is_attached_volume(volume) && exists(self.state, volume));
+        let names = left.map(|volume| format!("volume {}", volume.replace(VOLUME_SLOT, "N")));
+        names
+            .take(LISTED_MAX)
+            .map(|data| Alternative::Previous { data })
+            .collect()
+    }
+
     fn previous(&self, record: &VolumeRecord) -> Alternative {
         let data = describe(self.state, record);
         Alternative::Previous { data }
@@ -458,6 +472,7 @@ fn records<'a>(state: &'a State, volume: &'a str) -> impl Iterator<Item = &'a Vo
 fn exists(state: &State, volume: &str) -> bool {
     let first = volume.replace(VOLUME_SLOT, "1");
     records(state, volume).any(|record| record.lost.is_none())
+        || state.csi_volume(&first).is_some()
         || state.nodes().any(|node| node.facts.volumes.contains_key(&first))
 }
 

@@ -309,6 +309,11 @@ fn restored_spec(
             continue;
         };
         let current = user.spec.volume_policies.iter().find(|policy| policy.volume == *volume);
+        // With another class, the key denotes another volume.
+        let former = policies.iter().find(|policy| policy.volume == *volume);
+        if former.and_then(|policy| policy.class.as_ref()) != current.and_then(|policy| policy.class.as_ref()) {
+            continue;
+        }
         match (policies.iter().position(|policy| policy.volume == *volume), current) {
             (Some(position), Some(current)) => policies[position] = current.clone(),
             (Some(position), None) => drop(policies.remove(position)),

@@ -184,7 +184,8 @@ impl Selection {
     }
 
     /// Returns whether a volume name, or the prefix of anonymous volumes, is selected. Other services may still use it.
-    fn matches(&self, state: &State, volume: &str) -> bool {
+    #[must_use]
+    pub fn matches(&self, state: &State, volume: &str) -> bool {
         let is_kept =
             self.keeps_inherited && anonymous_owner(state, volume).is_some_and(|owner| owner.is_outlived_by(volume));
         !is_kept
@@ -198,7 +199,9 @@ impl Selection {
         self.has_seeded && seeded_by == Some(self.namespace.as_str()) && !self.external.contains(&volume.name)
     }
 
-    fn is_used_by_others(&self, state: &State, volume: &str) -> bool {
+    /// Returns whether a service that is not being deleted mounts the volume.
+    #[must_use]
+    pub fn is_used_by_others(&self, state: &State, volume: &str) -> bool {
         users(state, volume)
             .iter()
             .any(|user| !self.services.contains(&user.id))
@@ -227,6 +230,12 @@ pub(super) fn delete_one(
     key: &ResourceKey,
     version: u64,
 ) -> Result<(Resource, Transaction), ApiError> {
+    if resource_of(&key.name).is_some_and(|claim| claim.namespace == key.namespace)
+        && state.csi_volume(&key.name).is_some()
+    {
+        let hint = format!("delete it with `gantry volume rm {}`", key.name);
+        return Err(error(ErrorCode::Conflict, key, "belongs to a claim").hint(hint));
+    }
     let (record, mut resource) =
         find_resource(state, key).ok_or_else(|| error(ErrorCode::NotFound, key, "not found"))?;
     if version != 0 && version != state.modified(&Key::Volume(record.key.clone())) {

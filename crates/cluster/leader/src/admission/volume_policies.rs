@@ -53,7 +53,9 @@ pub(super) fn check_conflicts(before: &State, after: &State, service: &Service) 
             // A secret belongs to its namespace.
             let is_foreign = own.backup.is_some() && other.namespace != service.namespace;
             let differs = |theirs: &VolumePolicy| {
-                is_foreign || (own.size, &own.backup, own.standby) != (theirs.size, &theirs.backup, theirs.standby)
+                is_foreign
+                    || own.class != theirs.class
+                    || (own.size, &own.backup, own.standby) != (theirs.size, &theirs.backup, theirs.standby)
             };
             if policies(other).any(|(name, theirs)| name == volume && differs(theirs)) {
                 let other = other.object();

@@ -106,5 +106,8 @@ fn has_bind_mount(service: &&Service) -> bool {
 fn has_data(service: &&Service) -> bool {
     let spec = &service.spec;
     !service.deleting
-        && (spec.has_local_data() || spec.has_writable_copies() || spec.joined_services().next().is_some())
+        && (spec.has_local_data()
+            || !spec.class_volumes().is_empty()
+            || spec.has_writable_copies()
+            || spec.joined_services().next().is_some())
 }

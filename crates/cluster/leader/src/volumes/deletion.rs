@@ -196,7 +196,8 @@ pub fn is_left_behind(state: &State, record: &VolumeRecord) -> bool {
 }
 
 /// Returns the remaining services of all namespaces that mount a volume: as itself, as the volume of one slot, or through a join.
-pub(crate) fn users<'a>(state: &'a State, volume: &str) -> Vec<&'a Service> {
+#[must_use]
+pub fn users<'a>(state: &'a State, volume: &str) -> Vec<&'a Service> {
     let mut users: Vec<&Service> = state.volume_users(volume).collect();
     if let Some(template) = slot_template(volume) {
         users.extend(state.volume_users(&template));

@@ -2,6 +2,7 @@
 
 use super::field::Field;
 use crate::ByteSize;
+use crate::claim_volumes::claim_of;
 use crate::limits::{ITEMS_MAX, PATH_BYTES_MAX, RULES_MAX};
 use crate::spec::{
     BackupPolicy, MountKind, STANDBY_INTERVAL_MIN, ServiceSpec, StandbyPolicy, VolumePolicy, VolumeRule,
@@ -10,6 +11,9 @@ use crate::spec::{
 /// Smaller limits are probably missing their unit.
 const SIZE_MIN: ByteSize = ByteSize::mib(1);
 
+/// The length of a DNS name (RFC 1123).
+const OBJECT_NAME_BYTES_MAX: usize = 253;
+
 pub(super) fn check_volume_policies(at: Field<'_>, spec: &ServiceSpec) {
     let mut seen = std::collections::BTreeSet::new();
     at.list(&spec.volume_policies, RULES_MAX, |at, policy| {
@@ -17,6 +21,9 @@ pub(super) fn check_volume_policies(at: Field<'_>, spec: &ServiceSpec) {
             at.reject(format_args!("volume {} has two policies", policy.volume));
         }
         check_use(at, policy, spec);
+        if let Some(class) = &policy.class {
+            check_class(at.key("class"), class, policy, spec);
+        }
         at.key("size").size(policy.size);
         if policy.size.is_some_and(|size| size < SIZE_MIN) {
             at.key("size").reject(format_args!("must be at least {SIZE_MIN}"));
@@ -28,6 +35,43 @@ pub(super) fn check_volume_policies(at: Field<'_>, spec: &ServiceSpec) {
             check_standby(at.key("standby"), standby);
         }
     });
+}
+
+fn check_class(at: Field<'_>, class: &str, policy: &VolumePolicy, spec: &ServiceSpec) {
+    if !is_object_name(class) {
+        at.reject("expected the name of a storage class: lower-case letters, digits, '-' and '.'");
+    }
+    if policy.size.is_none() {
+        at.reject("requires 'size'");
+    }
+    if policy.standby.is_some() {
+        at.reject_with(
+            "excludes 'standby'",
+            "remove 'standby': the volume does not depend on a node",
+        );
+    }
+    if spec.mode.slots().is_none() {
+        at.reject_with(
+            "a global service cannot mount a volume with a class",
+            "use a replicated service",
+        );
+    }
+    for mount in spec.containers().flat_map(|container| &container.mounts) {
+        if matches!(&mount.kind, MountKind::Volume { name: Some(name), .. } if *name == policy.volume) {
+            let volume = mount.kind.node_name().unwrap_or_default();
+            let first = spec.first_slot().volume_name(volume);
+            if !spec.is_attached_volume(volume) || claim_of(&first).is_none_or(|(_, claim)| !is_object_name(&claim)) {
+                at.reject("the mounts of the volume must name a valid claim among placement.attached_volumes");
+            }
+        }
+    }
+}
+
+/// Returns whether the text is a DNS subdomain, as Kubernetes requires of the names of classes and claims.
+fn is_object_name(text: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    let is_label = |label: &str| !label.is_empty() && label.trim_matches('-') == label && label.bytes().all(is_plain);
+    text.len() <= OBJECT_NAME_BYTES_MAX && text.split('.').all(is_label)
 }
 
 fn check_use(at: Field<'_>, policy: &VolumePolicy, spec: &ServiceSpec) {

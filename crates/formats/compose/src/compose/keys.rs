@@ -596,6 +596,7 @@ pub(crate) const POLICY_RULE: &[Key] = &[("from", Supported), ("ports", Supporte
 /// `x-gantry` of a volume at the top level.
 pub(crate) const X_GANTRY_VOLUME: &[Key] = &[
     ("per_slot", Supported),
+    ("class", Supported),
     ("size", Supported),
     ("backup", Supported),
     ("standby", Supported),

@@ -45,6 +45,7 @@ mod shared_network;
 mod sources;
 mod template;
 mod validation;
+mod volume_class;
 mod volume_policy;
 mod workload;
 

@@ -1,10 +1,10 @@
-//! `size`, `backup` and `standby` in the `x-gantry` of a top-level volume. They become a policy of each service that mounts it.
+//! `class`, `size`, `backup` and `standby` in the `x-gantry` of a top-level volume. They become a policy of each service that mounts it.
 
 use gantry_model::spec::{BackupPolicy, DataKind, MountKind, Retention, ServiceSpec, StandbyPolicy, VolumePolicy};
 use gantry_model::{DurationMs, Name};
 
 use super::scalar::{choice, count, name, non_empty_text, parsed, text, to_name};
-use super::{Context, ParsedService, data, keys};
+use super::{Context, ParsedService, data, keys, volume_class};
 use crate::yaml::cursor::Cursor;
 
 #[derive(Clone, Copy)]
@@ -20,6 +20,7 @@ pub(super) fn assign(root: &Cursor<'_>, services: &mut [ParsedService], context:
     let Some(declared) = root.get("volumes").filter(Cursor::is_map) else {
         return;
     };
+    let mut claims = volume_class::Claims::default();
     for entry in declared.all_entries() {
         let (Ok(volume), Some(at)) = (to_name(entry.key()), entry.get("x-gantry")) else {
             continue;
@@ -27,16 +28,21 @@ pub(super) fn assign(root: &Cursor<'_>, services: &mut [ParsedService], context:
         let Some(policy) = policy(&at, volume, root, context) else {
             continue;
         };
+        let class = at.get("class").filter(|_| policy.class.is_some());
+        let claimed = class.and_then(|class| claims.add(&class, &policy.volume, context));
         let mut is_mounted = false;
         for service in services
             .iter_mut()
             .filter(|service| mounts(&service.spec, &policy.volume))
         {
             service.spec.volume_policies.push(policy.clone());
+            if let Some(claimed) = &claimed {
+                volume_class::attach(&mut service.spec, &policy.volume, claimed);
+            }
             is_mounted = true;
         }
         if !is_mounted {
-            at.warn_key("'size', 'backup' and 'standby' have no effect: no active service mounts the volume");
+            at.warn_key("'class', 'size', 'backup' and 'standby' have no effect: no active service mounts the volume");
         } else if let Some(key) = at.read("backup", |backup| backup.read("secret", name)) {
             context.used.borrow_mut().insert((DataKind::Secret, key));
         }
@@ -58,12 +64,13 @@ fn mounts(spec: &ServiceSpec, volume: &Name) -> bool {
 fn policy(at: &Cursor<'_>, volume: Name, root: &Cursor<'_>, context: &Context<'_>) -> Option<VolumePolicy> {
     let policy = VolumePolicy {
         volume,
-        class: None,
+        class: at.read("class", text),
         size: at.read("size", parsed),
         backup: at.read("backup", |at| backup(at, root, context)),
         standby: at.read("standby", standby),
     };
-    (policy.size.is_some() || policy.backup.is_some() || policy.standby.is_some()).then_some(policy)
+    (policy.class.is_some() || policy.size.is_some() || policy.backup.is_some() || policy.standby.is_some())
+        .then_some(policy)
 }
 
 fn required<T>(at: &Cursor<'_>, key: &str, reader: impl FnOnce(&Cursor<'_>) -> Option<T>) -> Option<T> {

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use super::policies::size_of_claim;
 use super::{CLASS, class_of, records};
+use crate::csi_volumes::trash;
 use crate::input::amount;
 use crate::{ObjectKey, Write, document, uid};
 
@@ -154,6 +155,7 @@ pub(crate) fn release_volumes(write: &mut Write<'_>, removed: &Resource) -> Resu
         return Ok(());
     };
     let claim = document::value_of(ResourceType::named(KubeKind::PersistentVolumeClaim), removed);
+    trash::keep(write, &claim, removed.metadata.deleted_at)?;
     for record in records(&state, &volume) {
         release(write, record, &claim)?;
     }

@@ -11,6 +11,8 @@ use gantry_model::validate::{Segment, Violation};
 use gantry_model::{ByteSize, DurationMs, Name, NameError, UnitError};
 use serde_json::Value;
 
+use crate::csi_volumes::trash;
+
 const PREFIX: &str = "gantry.io/";
 
 /// The keys without their prefix, each with the last segment of the field's path in a [`VolumePolicy`].
@@ -71,6 +73,8 @@ impl Settings {
     /// Returns the settings in the map at `path`.
     pub(super) fn at(object: &Value, path: &str) -> Self {
         let entries = object.string_map(path).into_iter();
+        // The trash is no part of a policy, and a class selects it by an annotation.
+        let entries = entries.filter(|(key, _)| key != trash::REQUESTED || path == "parameters");
         let own = entries.filter_map(|(key, value)| Some((key.strip_prefix(PREFIX)?.to_string(), value)));
         Self(own.collect())
     }

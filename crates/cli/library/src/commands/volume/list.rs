@@ -16,12 +16,13 @@ use gantry_model::object::VolumeFault;
 use gantry_model::volume_copy::{CopyKind, RetiredName};
 use gantry_model::{ApiError, ByteSize, Timestamp};
 use gantry_proto::Convert;
-use gantry_proto::api::{ListVolumesRequest, VolumeProtection, VolumeSummary};
+use gantry_proto::api::{ListVolumesRequest, RecoverableVolume, VolumeProtection, VolumeSummary};
 use serde_json::{Value, json};
 
 use crate::args::{Global, NodeArgs};
 use crate::failure::Outcome;
 use crate::output::{self, Format, Table, age};
+use crate::workflows::csi_volumes;
 use crate::workflows::volumes::{self, fetch, fetch_all};
 
 /// The status of a volume whose replicas wait for a choice.
@@ -87,8 +88,8 @@ fn is_for_script(global: &Global, args: &ListArgs) -> bool {
     args.quiet || matches!(global.output, Format::Name | Format::Template(_))
 }
 
-/// Lists the retired copies among `volumes`.
-fn list_deleted(global: &Global, mut volumes: Vec<Volume>) -> Outcome {
+/// Lists the retired copies among `volumes`, and the CSI volumes in the trash.
+fn list_deleted(global: &Global, mut volumes: Vec<Volume>, trash: &[RecoverableVolume]) -> Outcome {
     let mut table = Table::new(&["VOLUME", "NODE", "STATUS", "SIZE", "EXPIRES", "COPY"]);
     let prefix = global
         .namespace
@@ -116,6 +117,20 @@ fn list_deleted(global: &Global, mut volumes: Vec<Volume>) -> Outcome {
         ];
         table.push(&copy.name, cells, json);
     }
+    for entry in trash.iter().filter(|entry| entry.volume.starts_with(&prefix)) {
+        let expiry = Timestamp(entry.expires_at_ms);
+        let status = CopyKind::Deleted.to_string();
+        let json = json!({ "name": entry.copy, "volume": entry.volume, "status": status, "expires_at": expiry });
+        let cells = [
+            entry.volume.clone(),
+            String::new(),
+            status,
+            String::new(),
+            age::until(System.now(), expiry),
+            entry.copy.clone(),
+        ];
+        table.push(&entry.copy, cells, json);
+    }
     global.print_list(&table, "no deleted volumes found")
 }
 
@@ -133,7 +148,7 @@ async fn list_node(global: &Global, args: &ListArgs) -> Outcome {
         volumes.retain(|volume| volume.original().is_some() == args.deleted);
     }
     if args.deleted && !is_for_script(global, args) {
-        return list_deleted(global, volumes);
+        return list_deleted(global, volumes, &[]);
     }
     let entries = volumes.into_iter().map(|volume| Entry::Listed(Box::new(volume), None));
     let table = table(entries.collect(), args.size, false, System.now());
@@ -149,7 +164,12 @@ async fn list_node(global: &Global, args: &ListArgs) -> Outcome {
 
 async fn list_cluster(global: &Global, args: &ListArgs, client: &Client, summaries: &[VolumeSummary]) -> Outcome {
     if args.deleted {
-        return list_deleted(global, fetch_all(client, &args.request()).await?);
+        let copies = fetch_all(client, &args.request()).await?;
+        let trash = match args.filter.is_empty() {
+            true => csi_volumes::deleted(client).await?,
+            false => Vec::new(),
+        };
+        return list_deleted(global, copies, &trash);
     }
     // Nodes evaluate filters and measure sizes, so a caller without access to them gets their error.
     let needs_nodes = args.size || !args.filter.is_empty();
@@ -220,12 +240,16 @@ fn join(volumes: Vec<Volume>, summaries: &[VolumeSummary]) -> Vec<Entry<'_>> {
 }
 
 fn table(entries: Vec<Entry<'_>>, has_sizes: bool, is_cluster: bool, now: Timestamp) -> Table {
+    let has_classes = entries
+        .iter()
+        .any(|entry| matches!(entry, Entry::Recorded(summary) if summary.storage_class.is_some()));
     let mut table = Table::new(&["NAME"])
         .column("NODE", is_cluster)
         .column("SIZE", has_sizes || is_cluster)
         .column("STATUS", is_cluster)
         .column("LAST BACKUP", is_cluster)
         .column("STANDBY", is_cluster)
+        .column("CLASS", has_classes)
         .column("MOUNTED BY", true)
         .column("CREATED", true)
         .wide(&["PATH"]);
@@ -267,6 +291,7 @@ fn push(table: &mut Table, entry: &Entry<'_>, now: Timestamp) {
         status.map(str::to_string),
         protection.and_then(|protection| backup_cell(protection, now)),
         protection.and_then(|protection| standby_cell(protection, now)),
+        summary.and_then(|summary| summary.storage_class.clone()),
         volume.map(|volume| volume.users.join(", ")),
         volume.map(|volume| age::ago(now, volume.created_at)),
         volume.map(|volume| volume.path.clone()),
@@ -277,9 +302,12 @@ fn push(table: &mut Table, entry: &Entry<'_>, now: Timestamp) {
     }
 }
 
-/// Adds the size limit, the backups and the standby copy to a volume's JSON.
+/// Adds the class, the size limit, the backups and the standby copy to a volume's JSON.
 fn add_policy(json: &mut Value, summary: &VolumeSummary) {
     let text = |text: &str| (!text.is_empty()).then(|| text.to_string());
+    if let Some(class) = &summary.storage_class {
+        json["class"] = json!(class);
+    }
     if let Some(limit) = summary.size_limit_bytes {
         json["size_limit"] = json!(ByteSize(limit));
     }

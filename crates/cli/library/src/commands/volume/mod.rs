@@ -12,7 +12,7 @@ use gantry_model::container::Volume;
 use gantry_model::volume_copy::RetiredName;
 use gantry_model::{ApiError, ByteSize};
 use gantry_proto::Convert;
-use gantry_proto::api::{CreateVolumeRequest, PruneVolumesRequest, RemoveVolumeRequest};
+use gantry_proto::api::{CreateVolumeRequest, DeleteCsiVolumeRequest, PruneVolumesRequest, RemoveVolumeRequest};
 
 use crate::args::{Global, NodeArgs, ShortFormat};
 use crate::failure::Outcome;
@@ -20,6 +20,7 @@ use crate::output;
 use crate::prompt::confirm;
 use crate::values::labels;
 use crate::workflows::batch::{self, inspect_each};
+use crate::workflows::csi_volumes;
 use crate::workflows::volumes::{RECOVERY_NOTE, fetch_details, note_unverified};
 
 /// `gantry volume …`.
@@ -161,8 +162,16 @@ async fn inspect(global: &Global, args: &NamesArgs) -> Outcome {
 }
 
 async fn remove(global: &Global, args: &RemoveArgs) -> Outcome {
-    let engine = Engine::open(global, args.node.name()).await?;
+    let engine = Engine::open(global, args.node.name()).await;
     batch::for_each(&args.volumes, async |name: &str| {
+        let request = DeleteCsiVolumeRequest {
+            name: name.to_string(),
+            now: args.now,
+        };
+        if args.node.name().is_none() && csi_volumes::delete(global, request).await? {
+            return Ok(format!("{name}\n"));
+        }
+        let engine = engine.as_ref().map_err(ApiError::clone)?;
         check_unclaimed(global, name, args.node.name()).await?;
         let request = RemoveVolumeRequest {
             name: name.to_string(),

@@ -4,13 +4,16 @@ use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::{Client, Engine};
 use gantry_env::{Env, System};
+use gantry_model::claim_volumes::volume_of;
 use gantry_model::container::Volume;
 use gantry_model::spec::is_anonymous_volume;
 use gantry_model::volume_copy::{CopyKind, VolumeCopy};
 use gantry_model::volume_move::VolumeMove;
-use gantry_model::{ApiError, ByteSize, Timestamp};
+use gantry_model::{ApiError, ByteSize, ErrorCode, Timestamp};
 use gantry_proto::Convert;
-use gantry_proto::api::{AdoptVolumeReply, AdoptVolumeRequest, ListVolumesRequest, VolumeRequest};
+use gantry_proto::api::{
+    AdoptVolumeReply, AdoptVolumeRequest, ListVolumesRequest, RecoverableVolume, UndeleteVolumeRequest, VolumeRequest,
+};
 use serde_json::json;
 
 use super::relocate::{follow, has_moved};
@@ -18,6 +21,7 @@ use crate::args::{Global, NodeArgs};
 use crate::complete;
 use crate::failure::Outcome;
 use crate::output::{self, Table, age};
+use crate::workflows::csi_volumes;
 use crate::workflows::names;
 use crate::workflows::volumes;
 
@@ -174,8 +178,23 @@ pub async fn undelete(global: &Global, args: &UndeleteArgs) -> Outcome {
         Some(node) => volumes::fetch(&Engine::open(global, Some(node)).await?, &request).await?,
         None => all.clone(),
     };
-    let chosen = args.volumes.iter().map(|name| choose(global, name, &node, &all));
-    for copy in chosen.collect::<Result<Vec<_>, _>>()? {
+    let mut chosen = Vec::new();
+    let mut others = Vec::new();
+    for name in &args.volumes {
+        match choose(global, name, &node, &all) {
+            Err(error) if error.code == ErrorCode::NotFound && is_cluster && args.node.name().is_none() => {
+                others.push((name.as_str(), error))
+            }
+            result => chosen.push(result?),
+        }
+    }
+    if let Some(client) = client.as_ref().filter(|_| !others.is_empty()) {
+        undelete_csi(global, client, others).await?;
+    }
+    if chosen.is_empty() {
+        return Ok(());
+    }
+    for copy in chosen {
         let node = if is_cluster {
             Some(copy.node.as_str())
         } else {
@@ -206,6 +225,34 @@ pub async fn undelete(global: &Global, args: &UndeleteArgs) -> Outcome {
     output::note(
         "a backup policy that it had is in force again; a standby copy is made once a service with that policy mounts it",
     );
+    Ok(())
+}
+
+/// Recovers CSI volumes. Each name comes with the error for the case that it is not in the trash.
+async fn undelete_csi(global: &Global, client: &Client, wanted: Vec<(&str, ApiError)>) -> Outcome {
+    let trash = csi_volumes::deleted(client).await?;
+    let mut chosen: Vec<&RecoverableVolume> = Vec::new();
+    for (name, missing) in wanted {
+        let (namespace, short) = names::volume(global, name).unwrap_or_default();
+        let own = volume_of(&namespace, &short);
+        let found = trash
+            .iter()
+            .find(|entry| entry.copy == name || entry.volume == name || entry.volume == own);
+        let entry = found.ok_or(missing)?;
+        if !entry.obstacle.is_empty() {
+            let error = ApiError::conflict(format!("volume {}", entry.volume), entry.obstacle.clone());
+            return Err(error.hint(entry.hint.clone()).into());
+        }
+        chosen.push(entry);
+    }
+    for entry in chosen {
+        let request = UndeleteVolumeRequest {
+            copy: entry.copy.clone(),
+            node: String::new(),
+        };
+        client.cluster().undelete_volume(&request).await?;
+        output::emit(&format!("volume {}: recovered from {}\n", entry.volume, entry.copy))?;
+    }
     Ok(())
 }
 

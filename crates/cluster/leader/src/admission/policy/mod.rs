@@ -21,6 +21,7 @@
 //! are. Of two such transactions only the first commits, and the second is decided again.
 
 mod attachments;
+mod claims;
 mod data_size;
 mod expressions;
 mod isolation;
@@ -381,6 +382,7 @@ fn check_service(
     if !found.is_empty() {
         return Err(denied(state, &service.namespace, service.object(), level, &found));
     }
+    claims::check(service)?;
     check_occupied_names(state, service)?;
     check_images(state, service)
 }

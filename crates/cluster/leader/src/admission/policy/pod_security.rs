@@ -327,7 +327,7 @@ impl<'a> Checker<'a> {
             // `reserved` checks these.
             priority: _,
             label_affinity: _,
-            // Validation limits these to the volumes of mounts, which are checked.
+            // `claims` checks these at every level.
             file_shares: _,
             attached_volumes: _,
             claim_access: _,

@@ -65,7 +65,7 @@ impl ServiceSpec {
     }
 
     /// The names of the volumes that belong to the namespace, as in [`Self::local_data`]. Those with another name than
-    /// `NAMESPACE_KEY` are excluded, because they may be shared.
+    /// `NAMESPACE_KEY` and no class are excluded, because they may be shared.
     pub fn own_volumes(&self, namespace: &Name) -> impl Iterator<Item = String> {
         let mounts = self.containers().flat_map(|container| &container.mounts);
         mounts.filter_map(move |mount| {
@@ -74,7 +74,11 @@ impl ServiceSpec {
             };
             let own = format!("{namespace}_{}", name.as_ref()?);
             let actual = node_name.clone().unwrap_or_else(|| own.clone());
-            (actual == own || actual == format!("{own}.{VOLUME_SLOT}")).then_some(actual)
+            let has_class = self
+                .volume_policies
+                .iter()
+                .any(|policy| policy.class.is_some() && Some(&policy.volume) == name.as_ref());
+            (has_class || actual == own || actual == format!("{own}.{VOLUME_SLOT}")).then_some(actual)
         })
     }
 

@@ -1,0 +1,253 @@
+//! Keeps the CSI volume of a deleted claim for [`COPY_RETENTION`].
+//!
+//! **Invariant:** a volume in the trash is never both released and of the policy `Delete`, on which its provisioner would act.
+//!
+//! # Example
+//!
+//! The transaction that removes the claim `shop/data` sets its PersistentVolume to `Retain`, and notes the claim in an annotation.
+//! [`undelete`] binds the volume to a new claim. Otherwise [`expire`] restores the policy a day later.
+
+use std::cmp::Reverse;
+
+use gantry_auth::Principal;
+use gantry_env::Env;
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
+use gantry_leader::volumes::deletion::users;
+use gantry_model::claim_volumes::{released_key, volume_of};
+use gantry_model::volume_copy::COPY_RETENTION;
+use gantry_model::{ApiError, ByteSize, Timestamp};
+use gantry_state::{State, Transaction};
+use serde_json::{Value, json};
+
+use super::{CLAIM, CLASS, REQUEST, new_claim, read_claim, refusal, size_at};
+use crate::{Handler, ObjectKey, Put, Write, document, storage};
+
+/// The annotation of a claim or a class that decides whether a volume goes to the trash.
+pub(crate) const REQUESTED: &str = "gantry.io/trash";
+
+/// The annotation of a volume in the trash. It has [`Entry::note`] as JSON.
+const NOTE: &str = "gantry.io/deleted-claim";
+
+const VOLUME: KubeKind = KubeKind::PersistentVolume;
+const ANNOTATIONS: &str = "metadata.annotations";
+const POLICY: &str = "spec.persistentVolumeReclaimPolicy";
+
+/// A volume in the trash.
+#[derive(Debug, Clone)]
+pub struct Entry {
+    /// The name that it had, such as `shop_PVC.data`.
+    pub volume: String,
+    /// The PersistentVolume.
+    document: Value,
+    /// The claim's `uid` and `size`, `deletedAt` in milliseconds, the former `policy`, `wasInUse` and `isOrphaned`.
+    note: Value,
+}
+
+impl Entry {
+    /// An administrator takes a volume out of the trash by changing its `claimRef`, or by removing the annotation.
+    fn of(document: Value) -> Option<Self> {
+        let note: Value = serde_json::from_str(document.at(ANNOTATIONS)[NOTE].as_str()?).ok()?;
+        let claim = document.at("spec.claimRef");
+        let volume = volume_of(claim.text("namespace"), claim.text("name"));
+        let is_current = note.at("deletedAt").is_u64() && note.at("uid") == claim.at("uid");
+        is_current.then_some(Self { volume, document, note })
+    }
+
+    /// Returns a name that distinguishes it from the other deleted volumes of its name.
+    #[must_use]
+    pub fn copy(&self) -> String {
+        released_key(&self.volume, self.document.text("metadata.name"))
+    }
+
+    /// Returns when its retention period ends.
+    #[must_use]
+    pub fn expiry(&self) -> Timestamp {
+        self.deleted_at().after(COPY_RETENTION)
+    }
+
+    /// Returns its capacity.
+    #[must_use]
+    pub fn size(&self) -> ByteSize {
+        size_at(&self.document, "spec.capacity.storage")
+    }
+
+    /// Returns why it cannot be recovered.
+    #[must_use]
+    pub fn obstacle(&self, state: &State) -> Option<ApiError> {
+        let object = format!("volume {}", self.volume);
+        if self.is_orphaned() {
+            let name = self.document.text("metadata.name");
+            let hint = format!("to give it to a claim, change the claimRef of the PersistentVolume {name}");
+            return Some(ApiError::conflict(object, "belonged to a namespace that was deleted").hint(hint));
+        }
+        read_claim(state, &self.volume)?;
+        let hint = format!(
+            "run `gantry volume rm {}`, and then `gantry volume undelete {}`",
+            self.volume,
+            self.copy()
+        );
+        Some(ApiError::conflict(object, "exists again").hint(hint))
+    }
+
+    pub(crate) fn namespace(&self) -> &str {
+        self.document.text("spec.claimRef.namespace")
+    }
+
+    /// Returns whether its namespace was deleted.
+    pub(crate) fn is_orphaned(&self) -> bool {
+        self.note.is_true("isOrphaned")
+    }
+
+    /// Returns whether its claim was deleted while a service declared it. No empty volume then takes its place.
+    pub(crate) fn was_in_use(&self) -> bool {
+        self.note.is_true("wasInUse") && !self.is_orphaned()
+    }
+
+    pub(crate) fn explain_wait(&self) -> String {
+        format!(
+            "the claim was deleted while in use: recover it with `gantry volume undelete {0}`, or start on an empty volume with \
+             `gantry volume rm --now {0}`",
+            self.copy()
+        )
+    }
+
+    /// Withholds it from a later namespace of the same name.
+    pub(crate) fn orphan(mut self, write: &mut Write<'_>) -> Result<(), Status> {
+        self.note.set("isOrphaned", true);
+        self.store(write)
+    }
+
+    /// Leaves it to its reclaim policy.
+    pub(super) fn purge(self, write: &mut Write<'_>) -> Result<(), Status> {
+        document::put(write, ResourceType::named(VOLUME), &self.into_original())
+    }
+
+    fn deleted_at(&self) -> Timestamp {
+        Timestamp(self.note.at("deletedAt").as_u64().unwrap_or(0))
+    }
+
+    fn store(mut self, write: &mut Write<'_>) -> Result<(), Status> {
+        self.document.set(POLICY, "Retain");
+        self.document.at_mut(ANNOTATIONS)[NOTE] = self.note.to_string().into();
+        document::put(write, ResourceType::named(VOLUME), &self.document)
+    }
+
+    fn into_original(mut self) -> Value {
+        self.document.set(POLICY, self.note.text("policy"));
+        if let Some(annotations) = self.document.at_mut(ANNOTATIONS).as_object_mut() {
+            annotations.retain(|key, _| key != NOTE);
+        }
+        self.document
+    }
+
+    /// Creates its claim again, and binds that.
+    fn recover(self, write: &mut Write<'_>) -> Result<(), Status> {
+        let key = ObjectKey::new(self.namespace(), self.document.text("spec.claimRef.name"));
+        let size = size_at(&self.note, "size").min(self.size());
+        let mut volume = self.into_original();
+        volume.remove_at("spec.claimRef.uid");
+        document::put(write, ResourceType::named(VOLUME), &volume)?;
+        let mut claim = new_claim(write, &key, volume.text(CLASS), size);
+        claim.set("spec.volumeName", volume.text("metadata.name"));
+        for path in ["spec.accessModes", "spec.volumeMode", "spec.volumeAttributesClassName"] {
+            claim.set_or_omit(path, volume.at(path).clone());
+        }
+        // Unlike `verbs::put`, this accepts a project's namespace that has ended with its last object.
+        let put = Put {
+            resource: ResourceType::named(CLAIM),
+            subresource: "",
+            old: None,
+            new: &claim,
+        };
+        storage::Claims.put(write, put)?;
+        storage::sync_claim(write, &[volume], &key)
+    }
+}
+
+/// Returns the volumes in the trash, the most recently deleted first.
+#[must_use]
+pub fn entries(state: &State) -> Vec<Entry> {
+    let volumes = document::read_all(state, VOLUME, None).into_iter();
+    let mut entries: Vec<Entry> = volumes.filter_map(Entry::of).collect();
+    entries.sort_by_key(|entry| Reverse(entry.deleted_at()));
+    entries
+}
+
+/// Returns the entry with this [`Entry::copy`], or the latest of this volume.
+pub(super) fn find(state: &State, name: &str) -> Result<Entry, ApiError> {
+    let found = entries(state)
+        .into_iter()
+        .find(|entry| entry.volume == name || entry.copy() == name);
+    found.ok_or_else(|| {
+        ApiError::not_found(format!("volume {name}"), "has no deleted copy")
+            .hint("`gantry volume ls --deleted` lists the copies that can be recovered")
+    })
+}
+
+/// Returns what the annotation of a claim or a class says. Only `false` gives the data up.
+pub(super) fn is_requested(object: &Value) -> Option<bool> {
+    object.at(ANNOTATIONS)[REQUESTED].as_str().map(|value| value != "false")
+}
+
+/// Moves the volume of a claim that this write has removed to the trash, if that is requested. A user has deleted it at `requested_at`.
+pub(crate) fn keep(write: &mut Write<'_>, claim: &Value, requested_at: Option<Timestamp>) -> Result<(), Status> {
+    let state = write.state();
+    let document = document::read(state, VOLUME, "", claim.text("spec.volumeName")).unwrap_or_default();
+    let class = document::read(state, KubeKind::StorageClass, "", claim.text(CLASS)).unwrap_or_default();
+    let is_bound = document.has("spec.csi") && document.at("spec.claimRef.uid") == claim.at("metadata.uid");
+    if !is_bound || is_requested(claim).or_else(|| is_requested(&class)) != Some(true) {
+        return Ok(());
+    }
+    let volume = volume_of(claim.text("metadata.namespace"), claim.text("metadata.name"));
+    // A service from after the request, as after `down --volumes` and `up`, expects an empty volume.
+    let was_in_use = users(state, &volume)
+        .iter()
+        .any(|user| !user.spec.class_volumes().is_empty() && requested_at.is_none_or(|at| user.created_at <= at));
+    let note = json!({
+        "uid": claim.at("metadata.uid"), "size": claim.at(REQUEST), "deletedAt": write.env.now().0,
+        "policy": document.at(POLICY), "wasInUse": was_in_use,
+    });
+    Entry { volume, document, note }.store(write)
+}
+
+/// Recovers a volume, given its name or its [`Entry::copy`]. After an error, the write must be discarded.
+///
+/// # Errors
+/// Fails if it is not in the trash, or has an [obstacle](Entry::obstacle).
+pub fn undelete(write: &mut Write<'_>, name: &str) -> Result<(), ApiError> {
+    let entry = find(write.state(), name)?;
+    if let Some(obstacle) = entry.obstacle(write.state()) {
+        return Err(obstacle);
+    }
+    let volume = entry.volume.clone();
+    entry.recover(write).map_err(|status| refusal(name, &status))?;
+    if write.state().csi_volume(&volume).is_none() {
+        let error = ApiError::conflict(format!("volume {name}"), "cannot be bound to a claim");
+        return Err(error.hint("`kubectl get pv` shows whether its PersistentVolume is being deleted"));
+    }
+    Ok(())
+}
+
+/// Returns the write that removes one expired volume from the trash, if there is any. `now` must not include a recent step of the clock.
+#[must_use]
+pub fn expire(state: &State, env: &dyn Env, now: Timestamp) -> Transaction {
+    let principal = Principal::task(storage::stateful_sets::CLAIM_CREATOR);
+    let mut expired = entries(state)
+        .into_iter()
+        .filter(|entry| has_expired(state, entry, now));
+    let step = expired.find_map(|entry| {
+        let mut write = Write::new(state, env, &principal, &[]);
+        entry.purge(&mut write).ok()?;
+        Some(write.finish().0)
+    });
+    step.unwrap_or_else(|| Transaction::new(env.now(), Vec::new()))
+}
+
+fn has_expired(state: &State, entry: &Entry, now: Timestamp) -> bool {
+    // The history that a recovery has lost may have undeleted it.
+    let may_be_outdated = state
+        .recovery()
+        .is_some_and(|recovery| entry.deleted_at() <= recovery.at);
+    let is_awaited = entry.was_in_use() && !users(state, &entry.volume).is_empty();
+    entry.expiry() <= now && !may_be_outdated && !is_awaited
+}

@@ -5,6 +5,7 @@
 //! if they were taken under a later `keep` than the server knows, or while the server's clock disagrees with this one.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -18,6 +19,7 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use super::Moves;
+use super::csi::VolumeData;
 use super::repository::{check_name, in_repository, volume_error, with_flag};
 use super::repository_process::{BackupSource, IfMissing, RepositoryError, RepositoryProcess};
 use super::snapshot_tags::{TAG_ALLOCATED, TAG_CHECKPOINT, TAG_IDENTITY, TAG_LABEL, identity_of, to_proto};
@@ -152,8 +154,7 @@ impl Moves {
     ) -> Result<BackUpVolumeReply, ApiError> {
         let name = &target.volume;
         let mut reply = BackUpVolumeReply::default();
-        let activity = self.begin_backup(name)?;
-        turn.report_start();
+        let (activity, data) = self.begin_backup(turn, target).await?;
         let (repository, history) = match self.history(target, IfMissing::Create).await? {
             Ok(opened) => opened,
             Err(obstacle) => return Ok(blocked(reply, obstacle)),
@@ -187,12 +188,12 @@ impl Moves {
         let snapshot = match recent {
             Some(snapshot) => snapshot,
             None => {
-                let save = self.save_snapshot(&repository, turn, Arc::clone(&activity), keep_tag);
+                let save = self.save_snapshot(&repository, turn, (Arc::clone(&activity), data.clone()), keep_tag);
                 self.between_hooks(name, request, save, &mut reply.warnings).await?
             }
         };
         if request.verify {
-            reply.verification = Some(self.verify(&repository, &snapshot, turn, activity).await?);
+            reply.verification = Some(self.verify(&repository, &snapshot, turn, (activity, data)).await?);
         }
         if let Some(Snapshot { id, .. }) = history.latest.filter(|latest| latest.time > snapshot.time) {
             let warning = format!("snapshot {id} is older than the new one but has a later time, so a clock was wrong");
@@ -237,24 +238,41 @@ impl Moves {
     }
 
     /// Registers the backup before it checks the volume, so that a seal or a removal is either found or cancels it.
-    fn begin_backup(&self, name: &str) -> Result<Arc<Activity>, ApiError> {
+    async fn begin_backup(
+        &self,
+        turn: &Turn,
+        target: &VolumeRepository,
+    ) -> Result<(Arc<Activity>, VolumeData), ApiError> {
+        let name = target.volume.as_str();
         let gate = &self.shared.volume_gate;
         let dir = self.store.volume(name);
         let activity = gate.begin(name);
         let refused = |reason: String| volume_error(ErrorCode::Conflict, name, reason);
         gate.check(name).map_err(|failure| refused(failure.reason))?;
+        if let Some(lineage) = super::csi::lineage(target) {
+            turn.report_start();
+            let volume = Arc::new(self.open_csi(name, &turn.cancel).await?);
+            return Ok((
+                activity,
+                VolumeData::Csi {
+                    volume,
+                    uid: lineage.uid,
+                },
+            ));
+        }
         if !dir.join("_data").exists() {
             return Err(volume_error(ErrorCode::NotFound, name, "has no data on its node"));
         }
         self.check_plain(name).map_err(|error| refused(error.to_string()))?;
-        Ok(activity)
+        turn.report_start();
+        Ok((activity, VolumeData::Local { dir }))
     }
 
     async fn save_snapshot(
         &self,
         repository: &Arc<RepositoryProcess>,
         turn: &Turn,
-        activity: Arc<Activity>,
+        (activity, data): (Arc<Activity>, VolumeData),
         keep_tag: String,
     ) -> Result<Snapshot, ApiError> {
         let name = turn.volume.as_str();
@@ -268,7 +286,7 @@ impl Moves {
         };
         let repository = Arc::clone(repository);
         let series = name.to_string();
-        let work = in_repository(name, move || writers.back_up(&repository, &series, keep_tag));
+        let work = in_repository(name, move || writers.back_up(&repository, &series, &data, keep_tag));
         let saved = with_flag(&turn.cancel, &activity.is_cancelled, work).await;
         saved.map_err(|error| match activity.is_cancelled.load(Ordering::SeqCst) {
             true => volume_error(ErrorCode::Conflict, name, DISTURBED),
@@ -371,6 +389,22 @@ async fn apply_retention(
     in_repository(&saved.series, move || repository.forget(tag, keep)).await
 }
 
+/// Raises the checkpoint of the node-local volume in `dir`, and returns the tags with its labels and its lineage.
+fn begin_local(dir: &Path) -> Result<Vec<String>, RepositoryError> {
+    let failed = |action, cause| Error::Io {
+        action,
+        path: dir.to_path_buf(),
+        cause,
+    };
+    let labels = metadata::labels(dir).map_err(|cause| failed("read the labels of", cause))?;
+    let labels = labels.iter().map(|(key, value)| format!("{TAG_LABEL}{key}={value}"));
+    metadata::raise_checkpoint(dir);
+    let lineage = metadata::ensure_lineage(dir).map_err(|cause| failed("write the identity of", cause))?;
+    let identity = format!("{TAG_IDENTITY}{}", lineage.uid);
+    let checkpoint = format!("{TAG_CHECKPOINT}{}:{}", lineage.step, lineage.checkpoint);
+    Ok(labels.chain([identity, checkpoint]).collect())
+}
+
 /// The users of a volume, as the thread of its backup sees them.
 struct Writers {
     moves: Moves,
@@ -387,39 +421,35 @@ impl Writers {
         mut self,
         repository: &RepositoryProcess,
         name: &str,
+        data: &VolumeData,
         keep_tag: String,
     ) -> Result<Snapshot, RepositoryError> {
         let store = self.moves.store.clone();
         let activity = Arc::clone(&self.activity);
-        let dir = store.volume(name);
-        let data = store.volume(name).join("_data");
-        let failed = |action, cause| Error::Io {
-            action,
-            path: dir.clone(),
-            cause,
+        let root = data.root();
+        let usage = gantry_volume_sync::measure(&root, &Control::default()).ok();
+        let (mut tags, scratch) = match data {
+            // A full disk has no room for a directory. The backup then keeps its temporary data in memory.
+            VolumeData::Local { dir } => (
+                begin_local(dir)?,
+                store.create_scratch(name).unwrap_or_else(|_| dir.clone()),
+            ),
+            VolumeData::Csi { uid, .. } => (
+                vec![format!("{TAG_IDENTITY}{uid}")],
+                store.create_scratch(name).unwrap_or_else(|_| store.volume("")),
+            ),
         };
-        let labels = metadata::labels(&dir).map_err(|cause| failed("read the labels of", cause))?;
-        let labels = labels.iter().map(|(key, value)| format!("{TAG_LABEL}{key}={value}"));
-        let usage = gantry_volume_sync::measure(&data, &Control::default()).ok();
-        let allocated = usage.map(|usage| format!("{TAG_ALLOCATED}{}", usage.bytes));
-        metadata::raise_checkpoint(&dir);
-        let lineage = metadata::ensure_lineage(&dir).map_err(|cause| failed("write the identity of", cause))?;
-        let identity = format!("{TAG_IDENTITY}{}", lineage.uid);
-        let checkpoint = format!("{TAG_CHECKPOINT}{}:{}", lineage.step, lineage.checkpoint);
-        // A full disk has no room for a directory. The backup then keeps its temporary data in memory.
-        let scratch = store.create_scratch(name).unwrap_or_else(|_| dir.clone());
+        tags.extend(usage.map(|usage| format!("{TAG_ALLOCATED}{}", usage.bytes)));
+        tags.push(keep_tag);
         let source = BackupSource {
-            root: &data,
+            root: &root,
             scratch: &scratch,
-            tags: labels
-                .chain(allocated)
-                .chain([identity, checkpoint, keep_tag])
-                .collect(),
+            tags,
         };
         let saved = repository.back_up(source, &mut self, &activity.is_cancelled);
         // A disk snapshot from during the backup has the first checkpoint, but lacks some of the data.
-        if saved.is_ok() {
-            metadata::raise_checkpoint(&dir);
+        if let (Ok(_), VolumeData::Local { dir }) = (&saved, data) {
+            metadata::raise_checkpoint(dir);
             self.moves.volumes.notify_change();
         }
         if let Err(error) = store.remove_scratch(name) {

@@ -6,6 +6,7 @@
 //! **Invariant:** a state is durable, and its names are reserved or released, before it is reported.
 
 mod backup;
+mod csi;
 mod inventory;
 mod readers;
 mod repository;
@@ -284,6 +285,7 @@ impl Moves {
             MoveAction::Activate => {
                 self.save(transfer, CopyState::Activating).await?;
                 self.report(transfer, Some(CopyState::Activating), None);
+                self.replace_csi_files(transfer, cancel).await?;
                 let replaced = self
                     .assignment(transfer.id)
                     .map(|assignment| assignment.replaced)

@@ -52,14 +52,19 @@ impl Moves {
             opened => opened?,
         };
         let dir = self.store.volume(&request.volume);
+        let of_csi = super::csi::lineage(request);
+        let is_restored = request.is_restored;
         let read = move || {
-            let lineage = dir.exists().then(|| metadata::ensure_lineage(&dir)).transpose();
+            let lineage = (of_csi.is_none() && dir.exists())
+                .then(|| metadata::ensure_lineage(&dir))
+                .transpose();
             let lineage = lineage.map_err(|cause| Error::Io {
                 action: "read the identity of",
                 path: dir,
                 cause,
             })?;
-            let history = repository.history(lineage)?;
+            let mut history = repository.history(of_csi.or(lineage))?;
+            history.is_new_volume &= !is_restored;
             Ok((Arc::new(repository), history))
         };
         in_repository(&request.volume, read).await.map(Ok)

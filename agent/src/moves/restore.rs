@@ -152,6 +152,7 @@ impl Moves {
         cancel: &CancellationToken,
     ) -> Result<(), ApiError> {
         let name = chosen.source.volume.clone();
+        let is_csi = !chosen.source.csi_volume.is_empty();
         let found = self.clone().find_snapshot(chosen.source, chosen.id).await;
         let (repository, snapshot) = found.map_err(|error| not_restored(transfer, &name, &error))?;
         let labels = labels(&snapshot);
@@ -159,6 +160,9 @@ impl Moves {
         let identity = identity_of(&snapshot).map(String::from);
         let create = move |_: &MoveStore, _: &Transfer| {
             metadata::write_restored(&dir, &labels, identity.as_deref())?;
+            if is_csi {
+                MoveStore::mark_for_csi(&dir)?;
+            }
             std::fs::create_dir(dir.join("_data"))?;
             Ok(dir.join("_data"))
         };

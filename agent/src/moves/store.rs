@@ -12,6 +12,7 @@
 //!
 //! They are in `volumes/` because it may be a file system of its own, and a copy gets its name by a rename.
 
+mod csi;
 mod damage;
 
 use std::collections::BTreeMap;

@@ -151,6 +151,7 @@ impl Moves {
         }
         if transfer.is_in_place() {
             self.exclude_users(transfer, cancel).await?;
+            self.keep_csi_files(transfer, cancel).await?;
         } else {
             self.shared.volume_gate.set_reserved(transfer, true);
             self.check_names(transfer).await?;

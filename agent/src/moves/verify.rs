@@ -17,6 +17,7 @@ use gantry_volume_sync::Usage;
 
 use super::Moves;
 use super::backup::{Turn, blocked};
+use super::csi::VolumeData;
 use super::repository::{in_repository, volume_error, with_flag};
 use super::repository_process::{IfMissing, RepositoryError, RepositoryProcess};
 use super::restore::usage;
@@ -71,14 +72,14 @@ impl Moves {
         repository: &Arc<RepositoryProcess>,
         snapshot: &Snapshot,
         turn: &Turn,
-        activity: Arc<Activity>,
+        (activity, data): (Arc<Activity>, VolumeData),
     ) -> Result<SnapshotVerification, ApiError> {
         let store = self.store.clone();
         let repository = Arc::clone(repository);
         let saved = snapshot.clone();
         let own_activity = Arc::clone(&activity);
         let work = in_repository(&snapshot.series, move || {
-            let result = restore_and_compare(&store, &repository, &saved, &own_activity.is_cancelled);
+            let result = restore_and_compare(&store, &repository, &saved, &data.root(), &own_activity.is_cancelled);
             if let Err(error) = store.remove_scratch(&saved.series) {
                 tracing::warn!(%error, volume = saved.series, "failed to remove the scratch directory of a backup");
             }
@@ -100,16 +101,16 @@ fn restore_and_compare(
     store: &MoveStore,
     repository: &RepositoryProcess,
     snapshot: &Snapshot,
+    data: &Path,
     cancel: &AtomicBool,
 ) -> Result<Comparison, RepositoryError> {
-    let data = store.volume(&snapshot.series).join("_data");
     let restored = create_copy_directory(store, snapshot).map_err(|cause| Error::Io {
         action: "create a second copy of",
-        path: data.clone(),
+        path: data.to_path_buf(),
         cause,
     })?;
     repository.restore(snapshot, &restored, cancel)?;
-    repository.compare(snapshot, &restored, &data, cancel)
+    repository.compare(snapshot, &restored, data, cancel)
 }
 
 fn create_copy_directory(store: &MoveStore, snapshot: &Snapshot) -> io::Result<PathBuf> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use gantry_kube_translate::inherit_backup_policy;
+use gantry_kube_translate::{inherit_backup_policy, track_csi_backups};
 use gantry_leader::volumes::backups;
 use gantry_model::limits::{NAMESPACE_BACKUPS_MAX, NODE_BACKUPS_MAX};
 use gantry_model::{Name, NodeId, Timestamp};
@@ -33,7 +33,8 @@ pub async fn back_up_volumes(context: Arc<Context>) {
     tokio::join!(run_due(&context), follow_claims(&context));
 }
 
-/// Gives each volume that has changed the backup policy of its claim, unless a workload carries one. Never returns.
+/// Gives each volume that has changed the backup policy of its claim, unless a workload carries one, and maintains the records of CSI
+/// volumes. Never returns.
 async fn follow_claims(context: &Context) {
     let mut checked = 0;
     loop {
@@ -42,9 +43,10 @@ async fn follow_claims(context: &Context) {
         let revision = context.raft.shared_state().revision();
         let step = |state: &State| {
             let now = context.env.now();
-            let volumes = state.volumes("").filter(|volume| volume.backup.is_none());
+            let volumes = state.all_volumes().filter(|volume| volume.backup.is_none());
             let mut changed = volumes.filter(|volume| state.modified(&Key::Volume(volume.key.clone())) > checked);
             let found = changed.find_map(|volume| inherit_backup_policy(state, now, volume));
+            let found = found.or_else(|| track_csi_backups(state, now, checked));
             found.unwrap_or_else(|| Transaction::new(now, Vec::new()))
         };
         let mut result = Ok(true);

@@ -248,10 +248,12 @@ pub fn find_volume<'a>(state: &'a State, namespace: &str, name: &str) -> Result<
                 || short.and_then(|rest| rest.strip_prefix('_')) == Some(name)
                 || unique_name(record) == name
                 || has_manifest_key(state, record, name)
+                || (record.csi.is_some()
+                    && gantry_model::claim_volumes::claim_of(&record.name).is_some_and(|(_, claim)| claim == name))
         }
     };
     let within = state
-        .volumes("")
+        .all_volumes()
         .filter(|record| lookup::is_within(&record.user.namespace, namespace));
     let mut found: Vec<&VolumeRecord> = within.filter(is_named).collect();
     // The volume of a deleted claim shares its name with that of the claim's successor.

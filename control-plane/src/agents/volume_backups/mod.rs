@@ -11,6 +11,7 @@ use std::time::Duration;
 use gantry_leader::admission::Decision;
 use gantry_leader::admission::policy::check_repository;
 use gantry_leader::volumes::backups::{self, Outcome};
+use gantry_leader::volumes::csi_backups;
 use gantry_model::claim_volumes::claim_of;
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
@@ -108,7 +109,10 @@ pub fn repository_of(state: &State, series: &BackupSeries) -> Result<VolumeRepos
     let secret = state.data_named(DataKind::Secret, &series.namespace, &series.secret);
     let secret = secret.ok_or_else(|| secret_error(ErrorCode::NotFound, "not found".to_string()))?;
     let credentials = credentials::read(&secret.data, !series.location.starts_with('/'));
+    let csi = state.volume(&series.volume).and_then(|record| record.csi.as_deref());
     Ok(VolumeRepository {
+        csi_volume: csi.map(|source| source.id.to_string()).unwrap_or_default(),
+        is_restored: csi.is_some_and(|source| source.is_restored),
         volume: series.volume.clone(),
         location: series.location.clone(),
         credentials: Some(credentials.map_err(|error| secret_error(ErrorCode::Invalid, error.to_string()))?),
@@ -193,6 +197,9 @@ fn backup_call(
     options: BackupOptions,
 ) -> Result<(Node, BackUpVolumeRequest), ApiError> {
     let (namespace, policy) = policy(state, record)?;
+    if let Some(obstacle) = csi_backups::backup_obstacle(state, record) {
+        return Err(ApiError::conflict(record.describe(), obstacle.to_string()));
+    }
     let mut users = state.volume_policies(record);
     users.retain(|(service, own)| service.namespace == *namespace && own.backup.as_ref() == Some(policy));
     let mut repository = repository(state, record)?;
@@ -384,7 +391,7 @@ pub fn protection(state: &State, record: &VolumeRecord) -> Option<VolumeProtecti
 
 /// Returns the volumes that have a backup policy or a standby policy, those with problems first.
 pub fn protected(state: &State, now: Timestamp) -> Vec<(&VolumeRecord, VolumeProtection)> {
-    let records = state.volumes("");
+    let records = state.all_volumes();
     let mut all: Vec<_> = records
         .filter_map(|record| Some((record, protection(state, record)?)))
         .collect();

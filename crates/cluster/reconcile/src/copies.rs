@@ -436,6 +436,9 @@ pub fn dispute(state: &State, record: &VolumeRecord) -> Option<String> {
 /// Like [`dispute`], with the clause that lists the copies apart from the reason.
 #[must_use]
 pub fn dispute_and_copies(state: &State, record: &VolumeRecord) -> Option<(String, String)> {
+    if record.csi.is_some() {
+        return None;
+    }
     match verdict(state, record) {
         Verdict::Newest(winners) if !winners.iter().all(|winner| winner.is_bound(record)) => {
             Some((format!("adopting the newest copy: {}", list(&winners)), String::new()))

@@ -14,6 +14,10 @@ pub enum MoveError {
     Disputed { volume: String, reason: String },
     #[error("{volume} ends with its pod")]
     Ephemeral { volume: String },
+    #[error(
+        "{volume} belongs to a CSI driver, and follows its replicas: drain their node, or change their constraints"
+    )]
+    Attached { volume: String },
     #[error("{volume} was deleted")]
     Deleted { volume: String },
     #[error("{volume} is being renamed")]

@@ -137,6 +137,7 @@ impl MoveGroup {
     fn add(&mut self, record: &VolumeRecord) -> Result<(), MoveError> {
         let volume = record.kind.describe(&record.name);
         match record.kind {
+            _ if record.csi.is_some() => return Err(MoveError::Attached { volume }),
             _ if record.deleted_at.is_some() => return Err(MoveError::Deleted { volume }),
             _ if record.renamed_from.is_some() && record.lost.is_none() => {
                 return Err(MoveError::Renaming { volume });

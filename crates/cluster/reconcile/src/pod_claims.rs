@@ -37,6 +37,7 @@ pub(crate) fn slot_gate(state: &State, pod: (&Service, &ServiceSpec), slot: Slot
             .or_else(|| static_gate(state.static_claim(&volume)?, &key.name))
             .or_else(|| type_gate(state, pod, slot, &volume, &key.name))
             .or_else(|| mode_gate(state, &volume, wants_block(spec, slot, &volume), &key.name))
+            .or_else(|| restore_gate(state, &volume))
             .or_else(|| exclusive_gate(state, service, &volume, &key.name))
     };
     let of_provisioned =
@@ -157,6 +158,22 @@ fn type_gate(
             "if this lasts, delete the pods that still have its previous volume",
         )
     })
+}
+
+/// A CSI volume may have a mixture of old and restored files.
+fn restore_gate(state: &State, volume: &str) -> Option<Explanation> {
+    let record = state.volume(volume)?;
+    record.csi.as_ref().filter(|source| source.is_incomplete)?;
+    let remedy = Remedy::RestoreVolume {
+        volume: crate::copies::argument(record),
+        force: false,
+    };
+    let summary = format!("the restore of volume {volume} has ended while it was replacing the files");
+    Some(Explanation::new(
+        WaitReason::Volume,
+        summary,
+        hint!("run {} again", remedy),
+    ))
 }
 
 fn wants_block(spec: &ServiceSpec, slot: Slot, volume: &str) -> bool {

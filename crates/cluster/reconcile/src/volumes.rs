@@ -251,7 +251,7 @@ pub(crate) fn group_keys(state: &State, service: &Service, spec: &ServiceSpec, s
     claims.map(|claim| claim.key).collect()
 }
 
-/// The [`group_keys`] of a replica.
+/// The [`group_keys`] of a replica, and the keys of its CSI volumes, which a restore may replace.
 pub(crate) fn keys_of(state: &State, replica: &Replica) -> Vec<String> {
     let Some(service) = state.service(replica.service) else {
         return Vec::new();
@@ -259,7 +259,10 @@ pub(crate) fn keys_of(state: &State, replica: &Replica) -> Vec<String> {
     let Some(revision) = state.revision_without_changes(replica) else {
         return Vec::new();
     };
-    group_keys(state, service, &revision.spec, replica.slot)
+    let mut keys = group_keys(state, service, &revision.spec, replica.slot);
+    let claims = revision.spec.claimed_volumes(replica.slot);
+    keys.extend(claims.filter(|claim| state.csi_volume(claim).is_some()));
+    keys
 }
 
 /// The service and those that must share its node.

@@ -442,6 +442,11 @@ fn group_hint(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> Hint {
     let cpu = ctx.reservation.cpu;
     let memory = ctx.reservation.memory;
     match filter_failure {
+        FilterFailure::Volume if ctx.request.volumes.csi.is_some() => {
+            hint!(
+                "check that the driver's node plugin runs where the volumes are accessible, and that such a node has room"
+            )
+        }
         // The request would not fit even on an empty node.
         FilterFailure::Cpu { .. } if cpu > used.cpu_allocatable && used.cpu_allocatable > MilliCpu::ZERO => {
             let all = used.cpu_allocatable;

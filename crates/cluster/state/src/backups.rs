@@ -30,7 +30,7 @@ impl State {
             user.namespace == *namespace
                 && !spec.is_one_off()
                 && !is_passive
-                && spec.declares_volume(namespace, &record.name)
+                && (spec.declares_volume(namespace, &record.name) || spec.attaches(&record.name))
         };
         self.users_of(record).into_iter().any(declares)
     }

@@ -118,6 +118,7 @@ impl State {
                 renamed_from: None,
                 created_at: None,
                 document: Default::default(),
+                csi: None,
             })
         });
         records.collect()

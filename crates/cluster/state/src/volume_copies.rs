@@ -35,7 +35,7 @@ impl State {
     #[must_use]
     pub fn record_of(&self, volume: &str) -> Option<&VolumeRecord> {
         if !is_anonymous_volume(volume) {
-            return self.volume(volume);
+            return self.volume(volume).filter(|record| record.csi.is_none());
         }
         // The anonymous volumes of a slot share one record, whose key is their name up to the last dot.
         let last_dot = volume.rfind('.')?;

@@ -97,6 +97,7 @@ impl State {
         self.volume_policies(record)
             .into_iter()
             .find_map(|(_, policy)| policy.standby)
+            .filter(|_| record.csi.is_none())
     }
 
     /// What a node reports about a move.

@@ -74,6 +74,7 @@ impl VolumeClaim {
             renamed_from: None,
             created_at: None,
             document: Default::default(),
+            csi: None,
         }
     }
 }
@@ -85,8 +86,17 @@ impl State {
         self.get(&Key::Volume(key.to_string()))?.object.as_volume()
     }
 
-    /// The records whose keys start with `prefix`, in order of key.
+    /// The records of node-local data whose keys start with `prefix`, in order of key.
     pub fn volumes<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a VolumeRecord> {
+        self.records_with_prefix(prefix).filter(|record| record.csi.is_none())
+    }
+
+    /// All records, including those for the backups of CSI volumes.
+    pub fn all_volumes(&self) -> impl Iterator<Item = &VolumeRecord> {
+        self.records_with_prefix("")
+    }
+
+    fn records_with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a VolumeRecord> {
         let from = Key::Volume(prefix.to_string());
         self.objects
             .range(from..)
@@ -109,7 +119,9 @@ impl State {
     /// The node that has the data; `None` if it was never placed or is lost.
     #[must_use]
     pub fn volume_node(&self, key: &str) -> Option<NodeId> {
-        let record = self.volume(key).filter(|record| record.lost.is_none())?;
+        let record = self
+            .volume(key)
+            .filter(|record| record.lost.is_none() && record.csi.is_none())?;
         Some(record.node)
     }
 
@@ -338,7 +350,7 @@ impl State {
 
     /// Stores `record`, which describes the data of a replica that was just placed, in place of what was known about that data.
     fn bind(&mut self, replica: &Replica, mut record: VolumeRecord, at: Timestamp, changes: &mut Vec<Change>) {
-        let previous = self.volume(&record.key).cloned();
+        let previous = self.volume(&record.key).filter(|old| old.csi.is_none()).cloned();
         let superseded = self.under_other_rule(&record, replica.slot).cloned();
         let mut known = superseded.iter().chain(&previous);
         if let Some(warning) = known.find_map(|old| self.data_loss_warning(old, record.node)) {

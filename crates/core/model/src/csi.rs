@@ -197,6 +197,18 @@ pub enum CsiPhase {
     Detaching,
 }
 
+/// A volume that has, or had, a backup policy.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct CsiBackupSource {
+    /// The volume.
+    pub id: CsiVolumeId,
+    /// Whether a snapshot has been restored into it, so that it continues those of an earlier volume.
+    pub is_restored: bool,
+    /// Whether a restore has ended while it was replacing the files. No replica starts on it until another has succeeded.
+    pub is_incomplete: bool,
+}
+
 /// A call to a driver that has failed or timed out.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

@@ -53,5 +53,5 @@ pub use data::check_immutable;
 pub use handler::{Handler, Put};
 pub use object::{DeleteOptions, Entry, Object, ObjectKey, Propagation, Source};
 pub use policy::{native_quota, reconfigure, record_usage};
-pub use storage::inherit_backup_policy;
+pub use storage::{inherit_backup_policy, track_csi_backups};
 pub use write::{Write, status_of};

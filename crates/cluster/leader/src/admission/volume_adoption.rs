@@ -58,7 +58,7 @@ impl AdoptRequest {
 /// Fails if the request does not select one copy of each volume on one node, that node is down, the volume is moving or deleted, a
 /// user may still be running, or the users could run neither there nor after a move.
 pub fn adopt(state: &State, now: Timestamp, id: MoveId, request: &AdoptRequest) -> Result<Decision, ApiError> {
-    let record = find_volume(state, &request.key)?;
+    let record = find_local(state, &request.key)?;
     let mut chosen = copies::of(state, record);
     chosen.retain(|candidate| request.selects(candidate));
     if request.copy.is_none() {
@@ -232,7 +232,7 @@ fn start(state: &State, record: &VolumeRecord, mut started: VolumeMove, is_force
 /// # Errors
 /// Fails if the volume is not disputed, is moving, or exists on a node.
 pub fn start_empty(state: &State, now: Timestamp, key: &str) -> Result<Decision, ApiError> {
-    let record = find_volume(state, key)?;
+    let record = find_local(state, key)?;
     check_idle(state, record)?;
     // The next replica would be placed on such a copy, and so would not start empty.
     let mut current = copies::of(state, record);
@@ -262,6 +262,15 @@ pub fn start_empty(state: &State, now: Timestamp, key: &str) -> Result<Decision,
     let event = adoption::warning(record, "continues empty, as an operator has chosen");
     transaction.ops.push(Op::Record(event));
     Ok(Decision::from(transaction))
+}
+
+/// Finds a volume whose data is a directory of a node.
+fn find_local<'a>(state: &'a State, key: &str) -> Result<&'a VolumeRecord, ApiError> {
+    let record = find_volume(state, key)?;
+    if record.csi.is_some() {
+        return Err(refused(record, "a CSI driver has its data").hint("use `gantry volume restore`"));
+    }
+    Ok(record)
 }
 
 /// Binds one of the [`gantry_reconcile::unconfirmed_volumes`] to a node, so that its replicas start there.

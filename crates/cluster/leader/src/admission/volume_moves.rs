@@ -229,6 +229,9 @@ fn new_restore(state: &State, now: Timestamp, id: MoveId, request: &RestoreReque
     if state.backup_policy(volume).is_none() {
         return Err(cannot("restore", volume, "it has no backup policy").hint("set x-gantry.backup on the volume"));
     }
+    if let Some(obstacle) = crate::volumes::csi_backups::restore_obstacle(state, volume) {
+        return Err(cannot("restore", volume, obstacle));
+    }
     if has_copy_to_choose(state, volume) {
         let reason = "it is disputed, and its copies may be newer than its snapshots";
         let hint = format!("first choose a copy with `{}`", copies::list_command(volume));

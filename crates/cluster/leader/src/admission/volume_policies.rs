@@ -15,7 +15,7 @@ use crate::volumes::backups;
 pub(super) fn keep_backups(builder: &mut TransactionBuilder<'_>, namespace: &Name) {
     let state = builder.state;
     let now = builder.env.now();
-    let volumes = state.volumes("").filter(|volume| volume.user.namespace == *namespace);
+    let volumes = state.all_volumes().filter(|volume| volume.user.namespace == *namespace);
     for step in volumes.filter_map(|volume| backups::set_policy(state, now, volume, state.backup_policy(volume))) {
         builder.require.extend(step.require);
         builder.ops.extend(step.ops);
@@ -34,7 +34,7 @@ pub(super) fn opens_backups(state: &State, namespace: &Name, resource: &Resource
             .is_some_and(|(own, policy)| (own, &policy.secret) == wanted)
     };
     matches!(resource.data(), Some((DataKind::Secret, _)))
-        && (state.find_backup_series(has_snapshots).is_some() || state.volumes("").any(has_policy))
+        && (state.find_backup_series(has_snapshots).is_some() || state.all_volumes().any(has_policy))
 }
 
 /// Checks that no other service has a different policy for a volume of `service`. A service without one just uses the volume.

@@ -129,7 +129,7 @@ impl Mover {
                 .or_else(|| nodes().find_map(|node| drain::start(state, now, node, fresh_id)))
                 .or_else(|| self.follow_policies(state, now, fresh_id))
                 .or_else(|| expire(state, now));
-            let has_backups = || state.volumes("").any(|volume| volume.backup.is_some());
+            let has_backups = || state.all_volumes().any(|volume| volume.backup.is_some());
             self.has_policies = self.has_policies && (step.is_some() || !self.services.is_empty() || has_backups());
             let is_used = self.has_policies
                 || !self.nodes.is_empty()
@@ -157,7 +157,7 @@ impl Mover {
         standbys
             .find_map(|volume_move| standby::maintain(state, now, volume_move))
             .or_else(|| {
-                let mut volumes = self.has_policies.then(|| state.volumes(""))?;
+                let mut volumes = self.has_policies.then(|| state.all_volumes())?;
                 volumes.find_map(|volume| {
                     backups::maintain(state, now, volume).or_else(|| standby::start(state, now, volume, fresh_id))
                 })

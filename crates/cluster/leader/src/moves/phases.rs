@@ -27,6 +27,7 @@ use gantry_state::{State, Transaction};
 
 use super::recovery::{self, reported};
 use super::writes;
+use crate::volumes::csi_backups;
 
 /// How long some users stay stopped while a disruption budget keeps another one running.
 const STOP_WAIT_MAX: DurationMs = DurationMs::secs(60);
@@ -189,7 +190,11 @@ fn check_replacement<'a>(state: &'a State, record: &VolumeMove) -> Result<&'a No
     }
     for key in &record.keys {
         let is_replaceable = match state.volume(key) {
-            Some(volume) => volume.node == transfer.source && volume.deleted_at.is_none(),
+            Some(volume) => {
+                volume.node == transfer.source
+                    && volume.deleted_at.is_none()
+                    && csi_backups::restore_obstacle(state, volume).is_none()
+            }
             // The record of anonymous volumes ends with their service, whose named volumes can still be promoted.
             None => transfer.origin == Origin::Standby && transfer.prefixes.contains(key),
         };

@@ -211,6 +211,12 @@ fn rebind(state: &State, now: Timestamp, record: &VolumeMove, node: NodeId) -> T
         if volume.lost.is_some() && transfer.origin == Origin::Adopted {
             bound.lineages.clear();
         }
+        if let Some(source) = &mut bound.csi {
+            // Only a revert rebinds in this phase.
+            source.is_incomplete = record.phase == MovePhase::Activating;
+            source.is_restored = true;
+            bound.lost = None;
+        }
         put_volume(state, bound, &mut transaction);
     }
     transaction

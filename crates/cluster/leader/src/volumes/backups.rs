@@ -75,13 +75,14 @@ pub fn due(state: &State, now: Timestamp) -> Vec<DueBackup> {
             .chain(state.standby_of(&volume.key))
             .any(|volume_move| state.holds_users(volume_move))
             || volume.renamed_from.is_some()
+            || super::csi_backups::is_in_transit(state, volume)
             || gantry_reconcile::copies::dispute(state, volume).is_some();
         (now >= due_at.max(retry_at.unwrap_or_default()) && !is_held).then(|| DueBackup {
             key: volume.key.clone(),
             due_at,
         })
     };
-    state.volumes("").filter_map(due).collect()
+    state.all_volumes().filter_map(due).collect()
 }
 
 /// Returns the keys of the volumes whose snapshots are to be checked now. The first check is at once, so that an obstacle is
@@ -102,7 +103,7 @@ pub fn due_checks(state: &State, now: Timestamp) -> Vec<String> {
                 .move_of(&volume.key)
                 .is_none_or(|volume_move| volume_move.phase.has_outcome())
     };
-    let due = state.volumes("").filter(is_due);
+    let due = state.all_volumes().filter(is_due);
     due.map(|volume| volume.key.clone()).collect()
 }
 

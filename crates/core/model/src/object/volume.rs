@@ -66,6 +66,9 @@ pub struct VolumeRecord {
     /// What clients have written to its PersistentVolume, including its deletion. Only the Kubernetes API reads this.
     #[serde(default, skip_serializing_if = "Bytes64::is_empty")]
     pub document: Bytes64,
+    /// Set if a CSI driver has the data. The record then serves only backups and restores, and `node` is where these run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub csi: Option<Box<crate::csi::CsiBackupSource>>,
 }
 
 /// How the data on a node differs from its record, although no user has changed it.

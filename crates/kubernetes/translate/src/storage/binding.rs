@@ -85,7 +85,7 @@ fn suits(volume: &Value, claim: &Value) -> bool {
     };
     let is_usable = || match is_provisioned(volume) {
         true => provisioned::fits_name(volume.text("metadata.name"), claim),
-        false => !policies::has_settings(claim),
+        false => !policies::has_settings(claim) || (volume.has("spec.csi") && policies::suits_csi(claim)),
     };
     is_offered
         && (wanted.is_empty() || wanted == volume.text("metadata.name"))

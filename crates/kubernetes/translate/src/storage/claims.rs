@@ -196,11 +196,19 @@ fn has_idle_settings(state: &State, claim: &Value) -> bool {
         "" => class_of(state, claim).text("provisioner") == PROVISIONER,
         name => record_named(state, name).is_some(),
     };
-    policies::has_settings(claim) && !is_provisioned()
+    let is_csi = || match claim.text("spec.volumeName") {
+        "" => state.is_csi_driver(class_of(state, claim).text("provisioner")),
+        name => {
+            document::read(state, KubeKind::PersistentVolume, "", name).is_some_and(|volume| volume.has("spec.csi"))
+        }
+    };
+    let are_applied = || is_provisioned() || (policies::suits_csi(claim) && is_csi());
+    policies::has_settings(claim) && !are_applied()
 }
 
 fn settings_error(path: &str) -> FieldError {
-    let why = "gantry.io/ settings apply only to a volume of a class with the provisioner gantry.io/local";
+    let why = "gantry.io/ settings apply only to a volume of a class with the provisioner gantry.io/local, \
+               and those of backups also to a file system of an installed CSI driver";
     FieldError::forbidden(path, why)
 }
 

@@ -9,8 +9,9 @@ use gantry_auth::{Attributes, Authorizer, Scope, resource, verb};
 use gantry_kube_objects::json::from_string_map;
 use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_leader::admission;
-use gantry_leader::volumes::backups;
-use gantry_model::claim_volumes::{claim_of, slot_volumes, volume_of};
+use gantry_leader::volumes::{backups, csi_backups};
+use gantry_model::claim_volumes::{claim_of, resource_of, slot_volumes, volume_of};
+use gantry_model::csi::CsiAttachment;
 use gantry_model::object::VolumeRecord;
 use gantry_model::resource::PodSecurityLevel;
 use gantry_model::spec::{DataKind, MountKind, ServiceSpec, VolumePolicy};
@@ -37,9 +38,15 @@ pub(super) fn inherit(state: &State, claim: &mut Value) {
     claim.set_or_omit(ANNOTATIONS, from_string_map(&annotations));
 }
 
-/// Returns whether a claim has settings, which only a provisioned volume can have.
+/// Returns whether a claim has settings.
 pub(crate) fn has_settings(claim: &Value) -> bool {
     Settings::at(claim, ANNOTATIONS).entries().next().is_some()
+}
+
+/// Returns whether a claim has no settings but those of backups, which also apply to the file system of a CSI volume.
+pub(super) fn suits_csi(claim: &Value) -> bool {
+    let settings = Settings::at(claim, ANNOTATIONS);
+    claim.text("spec.volumeMode") != "Block" && settings.group("backup-").count() == settings.entries().count()
 }
 
 pub(super) fn size_of_claim(claim: &Value) -> ByteSize {
@@ -305,4 +312,19 @@ pub fn inherit_backup_policy(state: &State, now: Timestamp, volume: &VolumeRecor
     let claim = document::read(state, KubeKind::PersistentVolumeClaim, namespace, &name)?;
     let backup = of_claim(&claim, &any_volume()).ok()??.backup?;
     backups::set_policy(state, now, volume, Some((&own, &backup)))
+}
+
+/// Returns the next write to the backup records of CSI volumes. It reads only the claims that have changed, or have been attached,
+/// after the revision `checked`.
+#[must_use]
+pub fn track_csi_backups(state: &State, now: Timestamp, checked: u64) -> Option<Transaction> {
+    csi_backups::track(state, now, &|attachment: &CsiAttachment| {
+        let Some(key) = resource_of(&attachment.volume.claim) else {
+            return false;
+        };
+        let keys = [Key::Resource(key.clone()), Key::CsiAttachment(attachment.key())];
+        keys.iter().any(|key| state.modified(key) > checked)
+            && document::read(state, KubeKind::PersistentVolumeClaim, &key.namespace, &key.name)
+                .is_some_and(|claim| Settings::at(&claim, ANNOTATIONS).get("backup-to").is_some())
+    })
 }

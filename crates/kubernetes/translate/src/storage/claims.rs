@@ -1,6 +1,6 @@
 //! PersistentVolumeClaims: documents whose status shows their volume.
 
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_model::claim_volumes::{claim_of, volume_of};
 use gantry_model::object::VolumeRecord;
 use gantry_model::resource::{FIELD_SETTINGS, Kind, StaticClaim};

@@ -8,11 +8,13 @@
 //!
 //! A run plays a script of client actions and faults. All faults then heal, and the cluster must converge within a
 //! bounded time. Invariants are checked throughout, against the committed log. In half of the runs the clients use the Kubernetes API,
-//! through the production translator. [`data`] is a scenario for the contents of volumes, and [`machines`] one for machine pools.
+//! through the production translator. [`data`] is a scenario for the contents of volumes, [`machines`] one for machine pools,
+//! and [`csi`] one for attachments.
 //!
 //! **Invariant:** the same script always produces a bit-identical run.
 
 mod bugs;
+pub mod csi;
 pub mod data;
 pub mod kubernetes;
 pub mod machines;

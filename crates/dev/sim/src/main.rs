@@ -6,12 +6,12 @@
 //! gantry-sim --script FILE [--trace]
 //! ```
 //!
-//! With `--data`, each of these runs the scenario for the contents of volumes. `--machines` runs that for machine pools, with
-//! `--seeds` or `--seed`.
+//! With `--data`, each of these runs the scenario for the contents of volumes. `--machines` runs that for machine pools and
+//! `--csi` that for attachments, with `--seeds` or `--seed`.
 
 use std::process::ExitCode;
 
-use gantry_sim::{InjectedBug, Script, Violation, data, machines, run, run_all, shrink};
+use gantry_sim::{InjectedBug, Script, Violation, csi, data, machines, run, run_all, shrink};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -27,6 +27,7 @@ struct Options {
     script: Option<String>,
     is_data: bool,
     is_machines: bool,
+    is_csi: bool,
     bug: Option<InjectedBug>,
     threads: Option<usize>,
     verbose: bool,
@@ -55,6 +56,7 @@ fn options(mut args: impl Iterator<Item = String>) -> Result<Options, String> {
             "--script" => options.script = Some(value()?),
             "--data" => options.is_data = true,
             "--machines" => options.is_machines = true,
+            "--csi" => options.is_csi = true,
             "--inject" => {
                 let name = value()?;
                 options.bug = Some(InjectedBug::from_name(&name).ok_or(format!("unknown bug '{name}'"))?);
@@ -82,8 +84,8 @@ fn range(text: &str) -> Result<std::ops::Range<u64>, String> {
 
 /// Returns whether no invariant was violated.
 fn execute(options: &Options) -> Result<bool, String> {
-    if options.is_machines {
-        return execute_machines(options);
+    if options.is_machines || options.is_csi {
+        return execute_unscripted(options);
     }
     Ok(match options.seed.is_some() || options.script.is_some() {
         true if options.is_data => replay_data(&load(options, data::Script::from_seed)?, options),
@@ -92,14 +94,15 @@ fn execute(options: &Options) -> Result<bool, String> {
     })
 }
 
-fn execute_machines(options: &Options) -> Result<bool, String> {
+fn execute_unscripted(options: &Options) -> Result<bool, String> {
     if options.is_data
+        || (options.is_machines && options.is_csi)
         || options.bug.is_some()
         || [&options.script, &options.shrink, &options.save]
             .iter()
             .any(|file| file.is_some())
     {
-        return Err("--machines accepts only --seeds, --seed, --threads and --trace".to_string());
+        return Err("--machines and --csi accept only --seeds, --seed, --threads and --trace".to_string());
     }
     let single = options.seed.map(|seed| seed..seed + 1);
     Ok(campaign(single.or(options.seeds.clone()).unwrap_or(0..200), options))
@@ -166,6 +169,7 @@ fn campaign(seeds: std::ops::Range<u64>, options: &Options) -> bool {
         .unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
     let run_seed = |seed| match options.is_data {
         false if options.is_machines => machines::run(seed, None, options.verbose),
+        false if options.is_csi => csi::run(seed, None, options.verbose),
         true => data::run(&data::Script::from_seed(seed), options.bug, false),
         false => run(&Script::from_seed(seed), options.bug, false).violation,
     };
@@ -175,6 +179,7 @@ fn campaign(seeds: std::ops::Range<u64>, options: &Options) -> bool {
     let scenario = match (options.is_data, options.is_machines) {
         (true, _) => "--data ",
         (false, true) => "--machines ",
+        (false, false) if options.is_csi => "--csi ",
         (false, false) => "",
     };
     for (seed, violation) in &failures {

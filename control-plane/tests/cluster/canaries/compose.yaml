@@ -55,7 +55,7 @@ x-omitted:
     body_buffer connect_timeout http_only idle_timeout partitioned retry_statuses retry_timeout same_site secure
     send_timeout transport
   names of other objects: >-
-    backends ca certificate depends_on from gang ipc links mirror network_mode pid policy volumes_from
+    backends ca certificate class depends_on from gang ipc links mirror network_mode pid policy volumes_from
   read only by the client or the builder, or merged into other keys: >-
     action additional_contexts args attach build cache_from cache_to context develop dockerfile dockerfile_inline
     entitlements env_file extends file format ignore include initial_sync label_file network no_cache no_cache_filter

@@ -33,7 +33,8 @@ pub(crate) fn slot_gate(state: &State, pod: (&Service, &ServiceSpec), slot: Slot
     let (service, spec) = pod;
     let of_claim = |volume: String| {
         let key = resource_of(&volume)?;
-        deletion_gate(state, &key)
+        creation_gate(state, spec, &key)
+            .or_else(|| deletion_gate(state, &key))
             .or_else(|| static_gate(state.static_claim(&volume)?, &key.name))
             .or_else(|| type_gate(state, pod, slot, &volume, &key.name))
             .or_else(|| mode_gate(state, &volume, wants_block(spec, slot, &volume), &key.name))
@@ -76,6 +77,18 @@ pub(crate) fn ephemeral_gate(state: &State, spec: &ServiceSpec, replica: Replica
         deletion_gate(state, key)
             .or_else(|| static_gate(state.static_claim(&volume)?, name))
             .or_else(|| mode_gate(state, &volume, wants_block(spec, slot, claim.placeholder), name))
+    })
+}
+
+/// The leader creates the claim of a volume that has a class.
+fn creation_gate(state: &State, spec: &ServiceSpec, key: &ResourceKey) -> Option<Explanation> {
+    let name: &str = &key.name;
+    (state.resource(key).is_none() && !spec.class_volumes().is_empty()).then(|| {
+        Explanation::new(
+            WaitReason::Claim,
+            format!("waiting for the persistentvolumeclaim {name:?} to be created"),
+            "if this lasts, `gantry events` shows what prevents it: a quota, or its deleted data",
+        )
     })
 }
 

@@ -113,3 +113,33 @@ fn a_backup_is_restored_after_the_volume_has_changed_its_node() {
     site.gantry(&format!("compose -f {path} down"));
     site.until_released();
 }
+
+/// The steps of "Move local data to a storage class" in `docs/volumes.md`.
+#[test]
+fn a_one_off_command_copies_a_local_volume_to_a_class() {
+    const COPY: &str = "services:
+  copy:
+    image: busybox:1
+    command: [cp, -a, /from/., /to/]
+    volumes: ['local:/from:ro', 'data:/to']
+    profiles: [copy]";
+    let Some(site) = Site::start(TWO_NODES) else { return };
+    let both = format!("{MANIFEST}  local: {{}}\n");
+    let path = apply(&site, &both.replace("data:/data", "local:/data"));
+    run(&site, "db.1", "echo kept >/data/file");
+    site.gantry(&format!("compose -f {path} down"));
+    let moved = both.replace("services:", COPY);
+    let path = site.cluster.manifest("shop.yaml", &moved);
+    site.gantry(&format!("compose -f {path} run --rm copy"));
+    apply(&site, &moved);
+    assert_eq!(
+        run(
+            &site,
+            "db.1",
+            "grep -q '^/dev/loop.* /data ' /proc/mounts; cat /data/file"
+        ),
+        "kept"
+    );
+    site.gantry(&format!("compose -f {path} down"));
+    site.until_released();
+}

@@ -29,6 +29,13 @@ async fn summary(client: &Client, name: &str) -> Result<Option<VolumeSummary>, A
     Ok(summaries.find(|summary| summary.storage_class.is_some() && summary.name == name))
 }
 
+/// Returns the names of a namespace's CSI volumes.
+pub async fn names(client: &Client, namespace: &str) -> Result<Vec<String>, ApiError> {
+    let mut summaries = client.volume_summaries(namespace).await?;
+    summaries.retain(|summary| summary.storage_class.is_some());
+    Ok(summaries.into_iter().map(|summary| summary.name).collect())
+}
+
 /// Returns the details of a CSI volume; `None` if the cluster shows none of this name.
 pub async fn inspect(global: &Global, name: &str) -> Option<InspectedObject> {
     let found = summary(&connect(global, name).await?, name).await.ok()??;

@@ -53,6 +53,10 @@ pub(super) fn check_conflicts(before: &State, after: &State, service: &Service) 
             // A secret belongs to its namespace.
             let is_foreign = own.backup.is_some() && other.namespace != service.namespace;
             let differs = |theirs: &VolumePolicy| {
+                // A one-off command has only the class and the size.
+                if own.class.is_some() && (service.spec.is_one_off() || other.spec.is_one_off()) {
+                    return own.class != theirs.class;
+                }
                 is_foreign
                     || own.class != theirs.class
                     || (own.size, &own.backup, own.standby) != (theirs.size, &theirs.backup, theirs.standby)

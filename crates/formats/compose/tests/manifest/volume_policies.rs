@@ -57,6 +57,13 @@ fn an_override_file_replaces_a_command() {
 #[test]
 fn a_mistake_is_reported_once_at_its_position() {
     for (settings, place, text) in [
+        ("{class: fast}", "10:23", "requires 'size'"),
+        ("{class: Fast, size: 1g}", "10:23", "name of a storage class"),
+        (
+            "{class: fast, size: 1g, standby: {every: 9s}}",
+            "10:23",
+            "excludes 'standby'",
+        ),
         ("{size: 10}", "10:22", "must be at least"),
         ("{backup: {secret: key}}", "10:16", "'to' is missing"),
         (
@@ -84,4 +91,38 @@ fn a_policy_of_an_unused_volume_is_a_warning() {
     let lines: Vec<String> = loaded.diagnostics.iter().map(line).collect();
     let is_expected = matches!(&lines[..], [only] if only.starts_with("warning 2:18") && only.contains("no effect"));
     assert!(is_expected, "{lines:?}");
+}
+
+#[test]
+fn a_volume_with_a_class_is_an_attached_claim() {
+    let loaded = load_texts(&[&manifest("{class: fast, size: 1g, per_slot: true}")]);
+    let application = loaded.application.expect("valid");
+    for (service, key) in [("db", "STS.data.{{.Task.Slot}}"), ("tool", "STS.data.1")] {
+        let spec = &application.services[service];
+        let volume = format!("{}_{key}", application.namespace);
+        assert!(spec.own_volumes(&application.namespace).any(|own| own == volume));
+        assert_eq!(spec.placement.attached_volumes, [volume]);
+    }
+}
+
+#[test]
+fn a_claim_belongs_to_one_key_of_one_project() {
+    for (other, text) in [
+        (
+            "My_Data: {x-gantry: {class: a, size: 1g, per_slot: true}}",
+            "the same claim",
+        ),
+        ("my-data-0: {x-gantry: {class: a, size: 1g}}", "the same claim"),
+        (
+            "other: {name: shared, x-gantry: {class: a, size: 1g}}",
+            "cannot have 'name'",
+        ),
+    ] {
+        let own = "my-data: {x-gantry: {class: a, size: 1g, per_slot: true}}";
+        let loaded = load_texts(&[&format!(
+            "services: {{a: {{image: i}}}}\nvolumes:\n  {own}\n  {other}\n"
+        )]);
+        let lines: Vec<String> = loaded.diagnostics.iter().map(line).collect();
+        assert!(lines.iter().any(|line| line.contains(text)), "{other}: {lines:?}");
+    }
 }

@@ -66,8 +66,7 @@ impl Entry {
     }
 
     /// Returns its capacity.
-    #[must_use]
-    pub fn size(&self) -> ByteSize {
+    fn size(&self) -> ByteSize {
         size_at(&self.document, "spec.capacity.storage")
     }
 
@@ -195,7 +194,7 @@ pub(crate) fn keep(write: &mut Write<'_>, claim: &Value, requested_at: Option<Ti
     let document = document::read(state, VOLUME, "", claim.text("spec.volumeName")).unwrap_or_default();
     let class = document::read(state, KubeKind::StorageClass, "", claim.text(CLASS)).unwrap_or_default();
     let is_bound = document.has("spec.csi") && document.at("spec.claimRef.uid") == claim.at("metadata.uid");
-    if !is_bound || is_requested(claim).or_else(|| is_requested(&class)) != Some(true) {
+    if !is_bound {
         return Ok(());
     }
     let volume = volume_of(claim.text("metadata.namespace"), claim.text("metadata.name"));
@@ -203,6 +202,12 @@ pub(crate) fn keep(write: &mut Write<'_>, claim: &Value, requested_at: Option<Ti
     let was_in_use = users(state, &volume)
         .iter()
         .any(|user| !user.spec.class_volumes().is_empty() && requested_at.is_none_or(|at| user.created_at <= at));
+    if !is_requested(claim)
+        .or_else(|| is_requested(&class))
+        .unwrap_or(was_in_use)
+    {
+        return Ok(());
+    }
     let note = json!({
         "uid": claim.at("metadata.uid"), "size": claim.at(REQUEST), "deletedAt": write.env.now().0,
         "policy": document.at(POLICY), "wasInUse": was_in_use,

@@ -8,6 +8,7 @@ mod autoscalers;
 mod budgets;
 mod certificates;
 mod claims;
+mod class_volumes;
 mod cluster;
 mod cron_jobs;
 mod csi_objects;

@@ -14,6 +14,7 @@ use super::options::ProjectOptions;
 use super::project::preview;
 use crate::failure::Outcome;
 use crate::output;
+use crate::workflows::csi_volumes;
 use crate::workflows::deploy::binds::roots::is_directory_volume;
 use crate::workflows::deploy::{request_deletion, require_node_access};
 use crate::workflows::project::StopTimeout;
@@ -103,9 +104,10 @@ impl Removal<'_> {
     /// Adds the volumes that no remaining service mounts to the request, and returns the names of those that exist.
     async fn add_volumes(&self, request: &mut DeleteServicesRequest) -> Result<BTreeSet<String>, ApiError> {
         let (listed, nodes) = tokio::try_join!(volumes::list_current(self.client), self.client.nodes())?;
+        let claimed = csi_volumes::names(self.client, self.namespace).await?;
         let down = nodes.iter().filter(|node| node.status != NodeStatus::Ready);
         let mut existing: BTreeSet<&String> = down.flat_map(|node| node.facts.volumes.keys()).collect();
-        existing.extend(listed.iter().map(|volume| &volume.name));
+        existing.extend(listed.iter().map(|volume| &volume.name).chain(&claimed));
 
         let mut patterns = match &self.volumes {
             Volumes::AnonymousAnd(named) => named.clone(),

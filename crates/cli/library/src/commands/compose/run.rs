@@ -270,6 +270,7 @@ impl RunArgs {
             attached: !self.detach,
         };
         let mut job = one_off_of(spec, one_off);
+        keep_class_volumes(&mut job, spec);
         job.job.ttl = self.rm.then_some(TTL);
         if self.no_deps {
             job.depends_on
@@ -365,6 +366,23 @@ fn beside(host: &Name, spec: &ServiceSpec, name: &Name) -> ServiceSpec {
         });
     }
     own
+}
+
+/// Limits the attached volumes to those that the job still mounts, and lets it create their claims.
+fn keep_class_volumes(job: &mut ServiceSpec, spec: &ServiceSpec) {
+    for (volume, policy) in spec.class_volumes() {
+        let is_mounted = job
+            .containers()
+            .flat_map(|container| &container.mounts)
+            .any(|mount| mount.kind.node_name() == Some(volume));
+        if !is_mounted {
+            job.placement.attached_volumes.retain(|name| name != volume);
+        } else if job.volume_policies.iter().all(|known| known.volume != policy.volume) {
+            let mut policy = policy.clone();
+            policy.backup = None;
+            job.volume_policies.push(policy);
+        }
+    }
 }
 
 /// Returns a job with the process, data, placement and networks of a service, and nothing that attracts traffic.

@@ -271,7 +271,8 @@ impl Cluster {
         spec.template.first_mut().spec.image = "app:v1".to_string();
         edit(&mut spec);
         let application = admission::application_of(&self.state, &namespace, &name, &spec);
-        let decision = admission::apply(&self.state, &self.env, &application, false)?;
+        let mut decision = admission::apply(&self.state, &self.env, &application, false)?;
+        gantry_kube_translate::csi_volumes::admit(&self.state, &mut decision)?;
         self.commit_natively(decision.transaction)
     }
 
@@ -289,7 +290,7 @@ impl Cluster {
         self.commit_natively(transaction)
     }
 
-    fn commit_natively(&mut self, mut transaction: Transaction) -> Result<(), ApiError> {
+    pub fn commit_natively(&mut self, mut transaction: Transaction) -> Result<(), ApiError> {
         policy::check_write(&self.state, &mut transaction, true)?;
         gantry_kube_translate::verbs::check_limits(&self.state, &mut transaction)?;
         self.commit(&transaction);

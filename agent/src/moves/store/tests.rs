@@ -316,3 +316,35 @@ fn a_volume_is_missing_only_if_nothing_has_retired_it() {
     store.retire(&transfer()).unwrap();
     assert_eq!(Vec::from_iter(store.known.missing()), ["other"]);
 }
+
+#[test]
+fn a_restore_into_a_csi_volume_keeps_its_files_and_creates_no_local_volume() {
+    let dir = tempfile::tempdir().unwrap();
+    let volume = tempfile::tempdir().unwrap();
+    let root = volume.path();
+    let control = gantry_volume_sync::Control::default();
+    let transfer = in_place();
+    let store = MoveStore::new(dir.path());
+    fs::write(root.join("file"), "former").unwrap();
+    store.save(&transfer, CopyState::Copying).unwrap();
+    store.prepare(&transfer, &["a".into()]).unwrap();
+    let staged = store.staged(&transfer, "a");
+    MoveStore::mark_for_csi(&staged).unwrap();
+    fs::create_dir(staged.join("_data")).unwrap();
+    fs::write(staged.join("_data/file"), "restored").unwrap();
+    store.publish(&transfer, Timestamp(1)).unwrap();
+    store.keep_files(&transfer, "a", root, &control).unwrap();
+
+    // What an interrupted attempt leaves.
+    fs::write(root.join("file"), "rest").unwrap();
+    fs::write(root.join("other"), "").unwrap();
+    assert_eq!(store.csi_copies(&transfer).unwrap(), ["a"]);
+    store.replace_files(&transfer, "a", root, &control).unwrap();
+    assert!(store.csi_copies(&transfer).unwrap().is_empty());
+    store.activate(&transfer, &[]).unwrap();
+    assert_eq!(names_in(root).unwrap(), ["file"]);
+    assert_eq!(content(root), "restored");
+    let old = CopyKind::Old.copy_name(transfer.id, "a");
+    assert_eq!(content(&store.volume(&old).join("_data")), "former");
+    assert_eq!(store.names().unwrap(), [old]);
+}

@@ -473,6 +473,7 @@ pub fn objects() -> Vec<Object> {
             "key": "shop_data", "kind": LocalKind::Named, "name": "shop_data", "node": NODE, "user": qualified(),
             "pinned": true, "used": true, "lineages": { "shop_data": lineage }, "is_missing": true, "renamed_from": "shop_old",
             "is_policy_lost": true,
+            "csi": { "id": { "driver": "disks", "handle": "vol-1" }, "is_restored": true, "is_incomplete": true },
             "backup": {
                 "since": AT, "succeeded_at": AT, "failed_at": AT, "failure": "the disk is full", "is_overdue": true,
                 "policy": { "to": "/srv/backups", "secret": "restic" }, "namespace": "shop", "obstacle": "new_volume",

@@ -169,7 +169,7 @@ fn choose_volume(
         set_settings(write.state(), claim, None);
         return Ok(false);
     }
-    if has_idle_settings(write.state(), claim) && !policies::has_settings(known) {
+    if has_idle_settings(write.state(), claim) && !has_idle_settings(write.state(), known) {
         return Err(Status::invalid(
             resource,
             &key.name,

@@ -12,6 +12,7 @@ mod class_volumes;
 mod cluster;
 mod cron_jobs;
 mod csi_objects;
+mod csi_placement;
 mod deployments;
 mod events;
 mod flow_control;

@@ -142,6 +142,12 @@ impl Cluster {
         self.commit(&Transaction::new(self.env.now(), ops));
     }
 
+    /// Commits what a task of the leader has decided.
+    pub fn submit(&mut self, transaction: &Transaction) {
+        self.commit(transaction);
+        self.settle();
+    }
+
     /// Lets time pass, one second at a time.
     pub fn wait(&mut self, seconds: u64) {
         (0..seconds).for_each(|_| self.skip(1));

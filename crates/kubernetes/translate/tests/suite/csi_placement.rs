@@ -1,0 +1,314 @@
+//! Where pods with CSI volumes run, how they leave a node, and which node backs their volumes up.
+
+use gantry_kube_objects::Json;
+use gantry_kube_translate::track_csi_backups;
+use gantry_leader::admission::volume_moves::{RestoreRequest, restore};
+use gantry_leader::volumes::csi_backups::{Obstacle, backup_obstacle};
+use gantry_model::MoveId;
+use gantry_model::csi::{CsiNodeDriver, CsiPhase, CsiReport};
+use gantry_reconcile::moves::{MoveError, MoveGroup, left_to_drain, users};
+use gantry_state::{Object, State};
+use serde_json::{Value, json};
+
+use crate::cluster::{Cluster, assert_refused};
+
+const DATA: &str = "default_PVC.data";
+const CLAIM: &str = "PersistentVolumeClaim/data";
+const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+
+fn report(cluster: &mut Cluster, node: &str, edit: impl FnOnce(&mut CsiReport)) {
+    let mut node = cluster.state().node_named(node).expect("the node exists").clone();
+    edit(&mut node.facts.csi);
+    cluster.store([Object::from(node)]);
+    cluster.wait(1);
+}
+
+fn register(cluster: &mut Cluster, node: &str, volumes_max: Option<u32>) {
+    let driver = CsiNodeDriver {
+        node_id: node.to_string(),
+        volumes_max,
+        ..CsiNodeDriver::default()
+    };
+    report(cluster, node, |csi| {
+        csi.drivers = [("disks".to_string(), driver)].into()
+    });
+}
+
+/// Confirms that the node has unstaged the volumes that it no longer needs.
+fn release(cluster: &mut Cluster, node: &str) {
+    cluster.wait(10);
+    let releasing = cluster
+        .state()
+        .csi_attachments()
+        .filter(|attachment| attachment.phase == CsiPhase::Releasing);
+    let released = releasing.map(|attachment| attachment.uid).collect();
+    report(cluster, node, |csi| csi.released = released);
+}
+
+/// Starts three nodes, of which these have the driver.
+fn with_driver_on(nodes: &[&str]) -> Cluster {
+    let mut cluster = Cluster::with_nodes(3);
+    cluster.apply(
+        "CSIDriver/disks",
+        "spec: {attachRequired: false, storageCapacity: true}",
+    );
+    cluster.apply("StorageClass/fast", "provisioner: disks");
+    for node in nodes {
+        register(&mut cluster, node, None);
+    }
+    cluster
+}
+
+fn provision(cluster: &mut Cluster, name: &str, mode: &str) {
+    let spec = json!({
+        "capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "storageClassName": "fast", "volumeMode": mode,
+        "csi": {"driver": "disks", "volumeHandle": name},
+    });
+    cluster.apply(&format!("PersistentVolume/{name}"), &json!({"spec": spec}).to_string());
+}
+
+fn bind(cluster: &mut Cluster, claim: &str) {
+    provision(cluster, claim, "Filesystem");
+    cluster.apply(
+        &format!("PersistentVolumeClaim/{claim}"),
+        "spec: {storageClassName: fast}",
+    );
+}
+
+fn deployment(replicas: u32) -> Value {
+    let pod = json!({
+        "containers": [{"name": "main", "volumeMounts": [{"name": "data", "mountPath": "/data"}]}],
+        "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}],
+    });
+    json!({"spec": {"replicas": replicas, "template": {"spec": pod}}})
+}
+
+fn deploy(cluster: &mut Cluster, replicas: u32) {
+    cluster.apply("Deployment/db", &deployment(replicas).to_string());
+}
+
+fn stateful_set(replicas: u32) -> String {
+    let mut set = deployment(replicas);
+    let claim = json!({"accessModes": ["ReadWriteOnce"], "storageClassName": "fast", "resources": {"requests": {"storage": "1Gi"}}});
+    set.remove_at("spec.template.spec.volumes");
+    set.set("spec.podManagementPolicy", "Parallel");
+    set.set(
+        "spec.volumeClaimTemplates",
+        json!([{"metadata": {"name": "data"}, "spec": claim}]),
+    );
+    set.to_string()
+}
+
+/// Returns the sorted nodes of the pods that may run.
+fn nodes(cluster: &Cluster) -> Vec<String> {
+    let state = cluster.state();
+    let running = state.replicas().filter(|replica| replica.holds_resources());
+    let mut names: Vec<String> = running
+        .filter_map(|replica| Some(state.node(replica.node?)?.name.clone()))
+        .collect();
+    names.sort();
+    names
+}
+
+#[track_caller]
+fn assert_waits(cluster: &Cluster, text: &str) {
+    let explanations = cluster
+        .state()
+        .replicas()
+        .filter_map(|replica| replica.explanation.as_ref());
+    let reasons: Vec<&str> = explanations.map(|why| why.summary.as_str()).collect();
+    assert!(reasons.iter().any(|reason| reason.contains(text)), "{reasons:?}");
+}
+
+#[test]
+fn a_pod_waits_for_a_node_with_its_driver() {
+    let mut cluster = with_driver_on(&[]);
+    bind(&mut cluster, "data");
+    deploy(&mut cluster, 1);
+    assert_waits(&cluster, "driver disks is not registered");
+    register(&mut cluster, "n2", None);
+    assert_eq!(nodes(&cluster), ["n2"]);
+    assert_eq!(cluster.state().all_volumes().count(), 0);
+}
+
+#[test]
+fn the_users_of_a_volume_share_a_node_and_all_stop_before_they_leave_it() {
+    let mut cluster = with_driver_on(&["n1", "n2", "n3"]);
+    bind(&mut cluster, "data");
+    deploy(&mut cluster, 2);
+    cluster.scale("Deployment/db", 3);
+    let home = nodes(&cluster).remove(0);
+    assert_eq!(nodes(&cluster), [home.as_str(); 3]);
+    cluster.delay_stops(true);
+    cluster.drain(&home);
+    assert_eq!(nodes(&cluster), [home.as_str(); 3]);
+    cluster.delay_stops(false);
+    release(&mut cluster, &home);
+    let next = nodes(&cluster).remove(0);
+    assert_ne!(next, home);
+    assert_eq!(nodes(&cluster), [next.as_str(); 3]);
+}
+
+#[test]
+fn one_batch_respects_the_volume_limits() {
+    let mut cluster = with_driver_on(&[]);
+    register(&mut cluster, "n1", Some(1));
+    register(&mut cluster, "n2", Some(2));
+    for ordinal in 0..4 {
+        bind(&mut cluster, &format!("data-db-{ordinal}"));
+    }
+    cluster.apply("StatefulSet/db", &stateful_set(4));
+    assert_eq!(nodes(&cluster), ["n1", "n2", "n2"]);
+    assert_waits(&cluster, "the volume limit of driver disks is reached");
+}
+
+#[test]
+fn a_template_that_gets_csi_volumes_pins_nothing_and_still_gets_claims() {
+    let mut cluster = with_driver_on(&["n1"]);
+    cluster.apply("StatefulSet/db", &stateful_set(1));
+    provision(&mut cluster, "first", "Filesystem");
+    assert_eq!(nodes(&cluster), ["n1"]);
+    cluster.scale("StatefulSet/db", 2);
+    assert_eq!(cluster.names("PersistentVolumeClaim"), ["data-db-0", "data-db-1"]);
+    let service = cluster.state().services().next().unwrap();
+    assert_eq!((service.revision, service.spec.is_pinned()), (1, false));
+}
+
+#[test]
+fn a_deployment_gets_its_lease_when_its_claim_is_bound() {
+    let mut cluster = with_driver_on(&["n1"]);
+    let mut leased = deployment(1);
+    let toleration = json!({"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 0});
+    leased.set("spec.template.spec.tolerations", json!([toleration]));
+    cluster.apply("Deployment/db", &leased.to_string());
+    assert!(!cluster.state().services().next().unwrap().spec.is_leased());
+    bind(&mut cluster, "data");
+    cluster.apply("Deployment/db", "metadata: {labels: {written: again}}");
+    let service = cluster.state().services().next().unwrap();
+    assert_eq!((service.revision, service.spec.is_leased()), (1, true));
+}
+
+#[test]
+fn a_block_volume_is_not_mounted() {
+    let mut cluster = with_driver_on(&["n1"]);
+    provision(&mut cluster, "data", "Block");
+    cluster.apply(CLAIM, "spec: {storageClassName: fast, volumeMode: Block}");
+    deploy(&mut cluster, 1);
+    assert_waits(&cluster, "has the volumeMode Block");
+}
+
+#[test]
+fn a_volume_is_provisioned_where_the_driver_runs_and_has_room() {
+    let mut cluster = with_driver_on(&["n1", "n2"]);
+    let offer = |cluster: &mut Cluster, node: &str, size: &str| {
+        let room = json!({"storageClassName": "late", "capacity": size, "nodeTopology": {"matchLabels": {"kubernetes.io/hostname": node}}});
+        cluster.apply(&format!("CSIStorageCapacity/{node}"), &room.to_string());
+        cluster.get(CLAIM).at("metadata.annotations")[SELECTED_NODE].clone()
+    };
+    cluster.apply(
+        "StorageClass/late",
+        "{provisioner: disks, volumeBindingMode: WaitForFirstConsumer}",
+    );
+    cluster.apply(CLAIM, "spec: {storageClassName: late}");
+    deploy(&mut cluster, 1);
+    assert_eq!(offer(&mut cluster, "n3", "9Gi"), Value::Null);
+    assert_eq!(offer(&mut cluster, "n1", "1Mi"), Value::Null);
+    assert_eq!(offer(&mut cluster, "n2", "1Gi"), "n2");
+    // The provisioner fails there.
+    offer(&mut cluster, "n2", "1Mi");
+    cluster.apply(
+        CLAIM,
+        &json!({"metadata": {"annotations": {SELECTED_NODE: null}}}).to_string(),
+    );
+    assert_eq!(offer(&mut cluster, "n1", "2Gi"), "n1");
+}
+
+#[test]
+fn a_drain_stops_the_driver_after_its_volumes_are_unstaged() {
+    let mut cluster = with_driver_on(&["n1"]);
+    let drained = cluster.state().node_named("n1").unwrap().id;
+    cluster.apply("DaemonSet/driver", "{}");
+    bind(&mut cluster, "data");
+    deploy(&mut cluster, 1);
+    register(&mut cluster, "n2", None);
+    cluster.drain("n1");
+    cluster.wait(10);
+    assert_eq!(nodes(&cluster), ["n1", "n2", "n2", "n3"]);
+    assert_eq!(left_to_drain(cluster.state(), drained).len(), 1);
+    release(&mut cluster, "n1");
+    cluster.wait(10);
+    assert_eq!(nodes(&cluster), ["n2", "n2", "n3"]);
+    assert!(left_to_drain(cluster.state(), drained).is_empty());
+}
+
+/// Returns a cluster in which `n1` has a volume with a backup policy.
+fn with_backups() -> Cluster {
+    let mut cluster = with_driver_on(&["n1"]);
+    bind(&mut cluster, "data");
+    cluster.apply("Secret/restic", "stringData: {RESTIC_PASSWORD: secret}");
+    cluster.apply(
+        CLAIM,
+        "metadata: {annotations: {gantry.io/backup-to: /srv/backups, gantry.io/backup-secret: restic}}",
+    );
+    deploy(&mut cluster, 1);
+    track(&mut cluster);
+    cluster
+}
+
+fn track(cluster: &mut Cluster) {
+    let step = track_csi_backups(cluster.state(), cluster.now(), 0).expect("a record is outdated");
+    cluster.submit(&step);
+    assert!(track_csi_backups(cluster.state(), cluster.now(), 0).is_none());
+}
+
+fn obstacle(state: &State) -> Option<Obstacle> {
+    backup_obstacle(state, state.volume(DATA).expect("it has a record"))
+}
+
+#[test]
+fn backups_follow_the_attachment_and_end_with_the_claim() {
+    let mut cluster = with_backups();
+    assert_eq!(obstacle(cluster.state()), None);
+    assert_eq!(cluster.names("PersistentVolume"), ["data"]);
+    register(&mut cluster, "n2", None);
+    cluster.drain("n1");
+    release(&mut cluster, "n1");
+    cluster.remove_node("n1");
+    assert_eq!(obstacle(cluster.state()), Some(Obstacle::Unattached));
+    track(&mut cluster);
+    assert_eq!(obstacle(cluster.state()), None);
+    assert_eq!(cluster.state().volume(DATA).unwrap().lost, None);
+    cluster.delete("Deployment/db");
+    release(&mut cluster, "n2");
+    cluster.delete(CLAIM);
+    track(&mut cluster);
+    assert_eq!(cluster.state().all_volumes().count(), 0);
+}
+
+#[test]
+fn a_csi_volume_is_neither_moved_nor_given_other_settings() {
+    let mut cluster = with_backups();
+    let group = MoveGroup::of(cluster.state(), cluster.state().volume(DATA).unwrap());
+    assert!(matches!(group, Err(MoveError::Attached { .. })));
+    let limited = cluster.try_apply(CLAIM, "metadata: {annotations: {gantry.io/enforce-size: 'true'}}");
+    assert_refused(limited, 422, "gantry.io/local");
+}
+
+#[test]
+fn a_restore_finds_the_users_and_attaches_an_unused_volume() {
+    let mut cluster = with_backups();
+    let node = cluster.state().volume(DATA).unwrap().node;
+    assert_eq!(users(cluster.state(), node, &[DATA.to_string()].into()).len(), 1);
+    cluster.scale("Deployment/db", 0);
+    release(&mut cluster, "n1");
+    assert_eq!(cluster.state().csi_attachments().count(), 0);
+    let request = RestoreRequest {
+        key: DATA.to_string(),
+        target: None,
+        is_forced: false,
+    };
+    let (_, decision) = restore(cluster.state(), cluster.now(), MoveId(1), &request, cluster.now()).unwrap();
+    cluster.submit(&decision.transaction);
+    cluster.wait(10);
+    assert_eq!(obstacle(cluster.state()), None);
+}

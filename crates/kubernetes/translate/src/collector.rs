@@ -156,8 +156,7 @@ pub fn collect(state: &State, env: &dyn Env, ask: &dyn Fn(Check) -> Verdict) -> 
         batch.add(|write| token_secrets::refresh(write, stored));
     }
     claims::manage(state, &mut batch, ask);
-    // This must see a volume that the batch has moved to the trash.
-    declared_claims::manage(&batch.write.state().clone(), &mut batch);
+    declared_claims::manage(&mut batch);
     ephemeral::manage(state, &mut batch, ask);
     claims::bind(state, &mut batch);
     batch.write.finish().0

@@ -75,7 +75,6 @@ fn select<'a>(
     let records = state.volumes("").filter(|record| {
         record.kind != LocalKind::Bind && is_selected(record) && namespaces.contains(record.user.namespace.as_str())
     });
-    let records = records.filter(|record| state.csi_volume(&record.key).is_none());
     let mut rows: Vec<_> = records.map(|record| (record, status(state, record))).collect();
     rows.sort_by_key(|&(record, ref status)| (problems_first(status.condition), &record.user.namespace));
     rows

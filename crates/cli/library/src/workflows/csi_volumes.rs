@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use gantry_client::Client;
 use gantry_model::claim_volumes::claim_of;
+use gantry_model::volume_copy::RetiredName;
 use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode};
 use gantry_proto::api::{
     DeleteCsiVolumeRequest, DeletedVolume, Empty, RecoverableVolume, VolumeDisposition, VolumeSummary,
@@ -19,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Connects to the cluster, if there is one and the name can be that of a CSI volume.
 async fn connect(global: &Global, name: &str) -> Option<Client> {
-    claim_of(name)?;
+    claim_of(name).filter(|_| RetiredName::parse(name).is_none())?;
     Client::open(global).await.ok()
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use gantry_model::Name;
 use gantry_model::claim_volumes::{slot_volumes, volume_of};
-use gantry_model::slot::Slot;
+use gantry_model::object::Slot;
 use gantry_model::spec::{MountKind, ServiceSpec, VOLUME_SLOT};
 
 use super::Context;

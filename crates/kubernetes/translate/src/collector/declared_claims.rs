@@ -13,7 +13,7 @@ use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::Service;
 use gantry_model::resource::format_amount;
 use gantry_model::spec::VolumePolicy;
-use gantry_state::{Key, NewEvent, Op, State};
+use gantry_state::{Key, NewEvent, Op};
 use serde_json::json;
 
 use super::Batch;
@@ -22,14 +22,16 @@ use crate::storage::stateful_sets::CLAIM;
 use crate::{ObjectKey, Write, uid, verbs};
 
 /// Fills the batch with the missing and the expanded claims, or with the reasons why they are refused.
-pub(super) fn manage(state: &State, batch: &mut Batch<'_>) {
+pub(super) fn manage(batch: &mut Batch<'_>) {
+    // Earlier steps of the batch may have moved a volume to the trash.
+    let state = batch.write.state().clone();
     let deleted = OnceCell::new();
     for service in state
         .services_with_data()
         .filter(|service| !service.deleting && service.owner.is_none())
     {
         for (pattern, policy) in service.spec.class_volumes() {
-            let deleted = deleted.get_or_init(|| trash::entries(state));
+            let deleted = deleted.get_or_init(|| trash::entries(&state));
             manage_volume(batch, service, (pattern, policy), deleted);
         }
     }

@@ -175,13 +175,14 @@ pub(crate) fn serves(state: &State, replica: &Replica) -> bool {
     replica.is_endpoint() && node.is_some_and(|node| node.status == NodeStatus::Ready)
 }
 
-/// Describes the budget if a drain of the nodes would wait for it, because an exclusive replica on them cannot start elsewhere first.
+/// Describes the budget if a drain of the nodes would wait for it, because a replica on them cannot start elsewhere first.
 #[must_use]
 pub fn drain_blocker(state: &State, service: &Service, nodes: &[NodeId]) -> Option<String> {
     let spec = &service.spec;
     let is_drained =
         |replica: &Replica| replica.node.is_some_and(|node| nodes.contains(&node)) && serves(state, replica);
-    let must_stop = crate::is_exclusive(spec) && !spec.is_pinned() && state.replicas_of(service.id).any(is_drained);
+    let cannot_overlap = crate::is_exclusive(spec) || !spec.placement.attached_volumes.is_empty();
+    let must_stop = cannot_overlap && !spec.is_pinned() && state.replicas_of(service.id).any(is_drained);
     Budget::of(state, service).filter(|_| must_stop)?.exhausted()
 }
 

@@ -65,7 +65,7 @@ impl SchedulerCache {
             let placement = &request.spec.placement;
             let has_affinity = !placement.service_affinity.is_empty() || !placement.label_affinity.is_empty();
             // A second batch would not know where the first has put a new volume.
-            if decision.result.is_err() && has_affinity && request.volumes.keys.is_empty() {
+            if decision.result.is_err() && has_affinity && request.volumes.is_independent() {
                 retried.push(request.clone());
                 positions.push(position);
             }

@@ -62,7 +62,8 @@ pub struct VolumeDemand {
 
 impl VolumeDemand {
     /// Whether the other placements of a batch leave it unchanged.
-    pub(crate) fn is_independent(&self) -> bool {
+    #[must_use]
+    pub fn is_independent(&self) -> bool {
         self.keys.is_empty() && self.csi.as_ref().is_none_or(|csi| csi.limits.is_empty())
     }
 }

@@ -41,7 +41,7 @@ impl Controller {
                 continue;
             }
             // An earlier placement in this transaction may have decided the node of a volume.
-            let has_volumes = gang.requests.iter().any(|request| !request.volumes.keys.is_empty());
+            let has_volumes = gang.requests.iter().any(|request| !request.volumes.is_independent());
             if has_volumes && !transaction.ops.is_empty() {
                 self.work.wake_by(first, Timestamp::ZERO);
                 continue;

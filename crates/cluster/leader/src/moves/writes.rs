@@ -212,7 +212,7 @@ fn rebind(state: &State, now: Timestamp, record: &VolumeMove, node: NodeId) -> T
             bound.lineages.clear();
         }
         if let Some(source) = &mut bound.csi {
-            // In place, only the phase tells a switch from a revert.
+            // In place, only the phase distinguishes a switch from a revert.
             let is_switch = record.phase == MovePhase::Finalizing;
             source.is_incomplete = record.phase == MovePhase::Activating || (source.is_incomplete && !is_switch);
             source.is_restored |= is_switch;

@@ -34,7 +34,7 @@ pub enum Obstacle {
     NoNode,
 }
 
-/// Returns the next write that creates, updates or deletes a record. `has_claim_policy` tells whether the claim of an attached volume has
+/// Returns the next write that creates, updates or deletes a record. `has_claim_policy` returns whether the claim of an attached volume has
 /// a backup policy, which its users need not carry.
 pub fn track(state: &State, now: Timestamp, has_claim_policy: &dyn Fn(&CsiAttachment) -> bool) -> Option<Transaction> {
     let mut records = state.all_volumes().filter(|record| record.csi.is_some());

@@ -29,6 +29,10 @@ use crate::copies;
 /// [`ErrorCode::Conflict`] if placement rules or the rollout strategy contradict the volumes.
 pub fn check_volumes(state: &State, service: &Service) -> Result<(), ApiError> {
     let spec = &*service.spec;
+    if spec.is_blue_green() && !spec.placement.attached_volumes.is_empty() {
+        let reason = "a blue-green rollout would run two replicas on the same CSI volume";
+        return Err(ApiError::about(ErrorCode::Conflict, service.reference(), reason).hint("use a rolling update"));
+    }
     if !(spec.has_local_data() || has_modified_files(state, service) || spec.joined_services().next().is_some()) {
         return Ok(());
     }

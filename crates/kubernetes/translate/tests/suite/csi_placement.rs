@@ -248,7 +248,7 @@ fn with_backups() -> Cluster {
     cluster.apply("Secret/restic", "stringData: {RESTIC_PASSWORD: secret}");
     cluster.apply(
         CLAIM,
-        "metadata: {annotations: {gantry.io/backup-to: /srv/backups, gantry.io/backup-secret: restic}}",
+        "metadata: {annotations: {gantry.io/backup-to: 's3:https://s3.test/bucket', gantry.io/backup-secret: restic}}",
     );
     deploy(&mut cluster, 1);
     track(&mut cluster);

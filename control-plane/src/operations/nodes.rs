@@ -96,7 +96,10 @@ pub fn complete_deletion(context: &Context, state: &State, expired_for: impl Fn(
         }
     };
     let deleted = state.nodes().filter(|node| node.metadata.deleted_at.is_some());
-    let detached = deleted.filter(|node| state.csi_attachments_on(node.id).next().is_none());
+    let detached = deleted.filter(|node| {
+        let mut attachments = state.csi_attachments_on(node.id);
+        !attachments.any(|attachment| node.status == NodeStatus::Ready || attachment.may_be_sole_writer())
+    });
     let removal = detached.filter(is_drained).find_map(|node| {
         let request = RemoveNodeRequest {
             node: node.name.clone(),
@@ -142,7 +145,8 @@ pub fn add_retirement(
 fn decide_removal(context: &Context, state: &State, request: &RemoveNodeRequest) -> Result<Decision, ApiError> {
     let node = lookup::node(state, &request.node)?;
     let is_forced = node.status == NodeStatus::Ready && request.force && !request.abandon_volumes;
-    if is_forced && let Some(attachment) = state.csi_attachments_on(node.id).next() {
+    let mut attachments = state.csi_attachments_on(node.id);
+    if is_forced && let Some(attachment) = attachments.find(|attachment| attachment.may_be_sole_writer()) {
         let reason = format!("is running, and may be writing to volume {}", attachment.volume.claim);
         return Err(ApiError::conflict(format!("node {}", node.name), reason)
             .hint("drain it or turn it off first, or use --abandon-volumes to detach its volumes regardless"));

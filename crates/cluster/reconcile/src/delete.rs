@@ -155,7 +155,10 @@ fn is_unfenced(state: &State, replica: &Replica) -> bool {
     let spec = state.effective_spec(replica);
     spec.is_some_and(|spec| exclusive::is_exclusive(&spec) && !spec.is_leased())
         && !replica.observed.phase.is_terminal()
-        && replica.node.is_some_and(|node| state.node(node).is_some())
+        && replica
+            .node
+            .and_then(|node| state.node(node))
+            .is_some_and(|node| !node.is_out_of_service())
 }
 
 fn delete_records(builder: &mut PlanBuilder<'_>) {

@@ -15,8 +15,9 @@
 //!
 //! If alpha reconnects before step 2 is committed, the replica is not evicted. If the replica has no lease, because it is pinned to
 //! its data, or if alpha does not fence, step 2 never comes: the slot waits until alpha reports the exit or is removed.
+//! Unless the replica is pinned, the out-of-service taint ends that wait too.
 
-use gantry_model::csi::{CsiPhase, TAINT_OUT_OF_SERVICE};
+use gantry_model::csi::{CsiAttachment, TAINT_OUT_OF_SERVICE};
 use gantry_model::fence::replacement_delay;
 use gantry_model::object::{LABEL_TAINT, Node, NodeStatus, Replica, Slot, StopCause, StopReason};
 use gantry_model::phase::Desired;
@@ -174,7 +175,7 @@ pub fn may_abandon(state: &State, node: &Node, replica: &Replica, expired_for: D
     let mut attachments = replica
         .csi_volumes()
         .filter_map(|volume| state.csi_attachment(&volume.id, node.id));
-    if attachments.any(|attachment| attachment.phase < CsiPhase::Detaching) {
+    if attachments.any(CsiAttachment::may_be_sole_writer) {
         return false;
     }
     let Some(spec) = state.effective_spec(replica) else {

@@ -213,8 +213,10 @@ pub(crate) fn mark_lost(builder: &mut PlanBuilder<'_>) -> bool {
         } else if is_out_of_service(builder, replica) {
             // The node may return before this is committed.
             builder.require_unchanged(Key::Node(node));
-            let name = builder.view.state.node_name(node);
-            builder.mark_lost(replica, format!("node {name} is out of service"));
+            let message = format!("node {} is out of service", builder.view.state.node_name(node));
+            let reason = StopReason::new(StopCause::NodeDown, message.clone());
+            builder.terminate(replica, reason, Disposition::Stop);
+            builder.mark_lost(replica, message);
             any = true;
         }
     }

@@ -284,6 +284,12 @@ impl CsiAttachment {
         format!("{volume} {node}")
     }
 
+    /// Returns whether the node may be writing to a single-node volume, which the removal of the node would pass on to another.
+    #[must_use]
+    pub fn may_be_sole_writer(&self) -> bool {
+        !self.volume.is_multi_node && self.phase < CsiPhase::Detaching
+    }
+
     /// Returns its key.
     #[must_use]
     pub fn key(&self) -> String {

@@ -36,6 +36,7 @@ pub(super) fn accept(state: &State, node: &mut Node, transaction: &mut Transacti
             && let Err(reason) = check_driver(state, node, &name, &driver, transaction)
                 .and_then(|()| add_labels(state, node, &driver.topology))
         {
+            let name = name.escape_debug().to_string();
             let message = format!("refused the CSI driver {name}: {reason}");
             let event = NewEvent::new(ObjectRef::node(&node.name), EventKind::Warning, message);
             transaction.ops.extend(record_once(state, event));

@@ -160,7 +160,10 @@ impl World {
     pub(super) fn set_power(&mut self, id: NodeId, power: Power) {
         let machine = self.machine(id);
         machine.power = power;
-        machine.can_write &= power != Power::Off;
+        if power == Power::Off {
+            machine.can_write = false;
+            machine.assigned = None;
+        }
     }
 
     /// Turns a machine off, and then asserts that.

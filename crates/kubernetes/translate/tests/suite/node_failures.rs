@@ -538,3 +538,17 @@ fn a_budget_beyond_the_limit_of_a_job_is_refused() {
     }
     assert_refused(cluster.try_apply("PodDisruptionBudget/last", budget), 422, "budgets");
 }
+
+#[test]
+fn the_out_of_service_taint_ends_the_pods_that_wait_for_their_node() {
+    const TAINTED: &str = "spec: {taints: [{key: node.kubernetes.io/out-of-service, effect: NoExecute}]}";
+    for (object, pods) in [("StatefulSet/a", 1), ("Pod/a", 0)] {
+        let (mut cluster, node) = with_pod(object, "{}");
+        cluster.disconnect(&node);
+        cluster.apply(&format!("Node/{node}"), TAINTED);
+        cluster.wait(30);
+        let left = cluster.list("Pod");
+        assert_eq!((left.len(), running(&cluster)), (pods, pods), "{object}");
+        assert!(left.iter().all(|pod| pod.text("spec.nodeName") != node), "{object}");
+    }
+}

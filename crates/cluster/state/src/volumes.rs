@@ -300,6 +300,8 @@ impl State {
     pub fn users_of(&self, record: &VolumeRecord) -> Vec<&Service> {
         let last = self.service_named(&record.user.namespace, &record.user.name);
         let users = self.volume_users(&record.key).chain(last);
+        // In another namespace, the name of a CSI volume denotes a local one, whose backup policy must not reach this data.
+        let users = users.filter(|service| record.csi.is_none() || service.namespace == record.user.namespace);
         users.filter(|service| !service.deleting).collect()
     }
 

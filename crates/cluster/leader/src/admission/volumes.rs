@@ -27,7 +27,14 @@ pub(super) fn check(builder: &mut TransactionBuilder<'_>) -> Result<(), ApiError
             "if the data is a cache, set x-gantry.placement.volumes to prefer",
         )),
     };
-    let warn = |service: &Service| (service.name.to_string(), stops_first.clone());
+    let warn = |service: &Service| {
+        let mut warning = stops_first.clone();
+        // No placement rule applies to an attached volume.
+        warning.remedy = warning
+            .remedy
+            .filter(|_| service.spec.placement.attached_volumes.is_empty());
+        (service.name.to_string(), warning)
+    };
     let mut warnings: Vec<(String, Warning)> = overridden.map(warn).collect();
     if let Some(service) = builder.services().find(has_bind_mount) {
         let shared = host_path_warnings(&resulting_state(builder), &service.namespace);
@@ -107,7 +114,7 @@ fn has_data(service: &&Service) -> bool {
     let spec = &service.spec;
     !service.deleting
         && (spec.has_local_data()
-            || !spec.class_volumes().is_empty()
+            || (!spec.placement.attached_volumes.is_empty() && !spec.behavior.claimed_volumes())
             || spec.has_writable_copies()
             || spec.joined_services().next().is_some())
 }

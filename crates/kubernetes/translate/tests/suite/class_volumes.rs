@@ -6,8 +6,9 @@ use gantry_kube_objects::Json;
 use gantry_kube_translate::Write;
 use gantry_kube_translate::csi_volumes::{self, Removal, trash};
 use gantry_leader::admission::{self, DeleteScope, policy};
+use gantry_model::claim_volumes::claim_key;
 use gantry_model::object::{Recovery, Replica};
-use gantry_model::spec::{ServiceSpec, VolumePolicy};
+use gantry_model::spec::{RolloutStrategy, ServiceSpec, VolumePolicy};
 use gantry_model::volume_copy::COPY_RETENTION;
 use gantry_model::{ApiError, ByteSize, Name, Timestamp};
 use gantry_state::{Object, Op, Transaction};
@@ -295,4 +296,30 @@ fn a_later_namespace_does_not_get_the_trash_of_its_namesake() {
     cluster.delete("Namespace/shop");
     cluster.apply("Namespace/shop", "{}");
     assert_fails(undelete(&mut cluster, "shop_PVC.data"), "namespace that was deleted");
+}
+
+#[test]
+fn a_project_without_services_keeps_the_names_of_its_claims() {
+    let mut cluster = running();
+    let mut claim = cluster.state().resource(&claim_key("default", "data")).unwrap().clone();
+    claim.metadata.namespace = Some(Name::new("default_eu").unwrap());
+    claim.metadata.uid.0 ^= 1;
+    let mut service = cluster.state().services().next().unwrap().clone();
+    mount(std::sync::Arc::make_mut(&mut service.spec), "default_eu_PVC.data");
+    let transaction = Transaction::new(cluster.now(), vec![Op::put(service)]);
+    policy::check_write(cluster.state(), &mut transaction.clone(), false).unwrap();
+    cluster.store([Object::from(claim)]);
+    assert_fails(
+        policy::check_write(cluster.state(), &mut transaction.clone(), false),
+        "outside the namespace",
+    );
+}
+
+#[test]
+fn a_blue_green_rollout_cannot_share_an_attached_volume() {
+    let result = with_driver().apply_edited_natively("db", |spec| {
+        attach(spec, DATA);
+        spec.update.batches_mut().strategy = RolloutStrategy::BlueGreen { hold: None };
+    });
+    assert_fails(result, "blue-green");
 }

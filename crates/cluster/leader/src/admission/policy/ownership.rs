@@ -15,6 +15,7 @@
 //! A volume's name can be a template, such as `shop_data-{{.Task.Slot}}`. It then stands for every name that it could expand to.
 
 use gantry_model::Name;
+use gantry_model::claim_volumes::claim_key;
 use gantry_model::object::{Node, Service, VolumeRecord};
 use gantry_model::resource::Kind;
 use gantry_model::spec::{Delivery, MountKind, ServiceSpec, VOLUME_SLOT};
@@ -246,7 +247,9 @@ fn prefixes(name: &str) -> impl Iterator<Item = Name> {
         .filter_map(move |(end, _)| Name::new(&name[..end]).ok())
 }
 
-/// Returns whether a namespace has stored settings, or exists implicitly through a service.
+/// Returns whether a namespace has stored settings, or exists implicitly through a service or a claim.
 fn exists(state: &State, namespace: &Name) -> bool {
-    state.namespace(namespace).is_some() || state.services_in(namespace).next().is_some()
+    let next = state.resources_from(claim_key(namespace.as_str(), "")).next();
+    let has_claim = next.is_some_and(|(key, _)| *key == claim_key(namespace.as_str(), &key.name));
+    has_claim || state.namespace(namespace).is_some() || state.services_in(namespace).next().is_some()
 }

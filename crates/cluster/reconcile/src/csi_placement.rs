@@ -23,12 +23,17 @@ use crate::{move_group, volumes};
 pub(crate) fn restrict(state: &State, spec: &ServiceSpec, replica: &Replica, demand: &mut VolumeDemand) {
     let mut handles: BTreeMap<&str, BTreeSet<String>> =
         inline_drivers(spec).map(|driver| (driver, BTreeSet::new())).collect();
-    let mut csi = CsiDemand::default();
+    let mut csi = CsiDemand {
+        rejects_new_nodes: demand.nodes.is_some(),
+        ..CsiDemand::default()
+    };
     let has_group = !demand.keys.is_empty();
     for name in spec.replica_volumes(replica.id, replica.slot) {
         let Some(claim) = state.static_claim(&name) else {
+            csi.rejects_new_nodes = true;
             continue;
         };
+        csi.affinities.push(claim.nodes.clone());
         let Some(volume) = claim.csi.as_deref() else {
             // A volume that is yet to be provisioned will count against the limit too.
             if let Some(driver) = claim
@@ -53,6 +58,7 @@ pub(crate) fn restrict(state: &State, spec: &ServiceSpec, replica: &Replica, dem
         }
         if let Some(home) = node_of_other_users(state, volume, replica) {
             retain(state, demand, |node| node.id == home.id);
+            csi.rejects_new_nodes = true;
             csi.obstacles.insert(in_use(volume, home));
         }
     }
@@ -60,6 +66,7 @@ pub(crate) fn restrict(state: &State, spec: &ServiceSpec, replica: &Replica, dem
         return;
     }
     for (driver, own) in &handles {
+        csi.rejects_new_nodes |= !state.is_csi_driver(driver);
         let present = volumes_by_node(state, driver);
         retain(state, demand, |node| {
             admit(node, (*driver, own), present.get(&node.id), &mut csi)

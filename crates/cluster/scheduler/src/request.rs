@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use gantry_model::object::Slot;
-use gantry_model::spec::ServiceSpec;
+use gantry_model::spec::{ConstraintSet, ServiceSpec};
 use gantry_model::{ByteSize, MilliCpu, Name, NodeId, ReplicaId, ServiceId};
 
 /// A replica that needs a node.
@@ -64,7 +64,11 @@ impl VolumeDemand {
     /// Whether the other placements of a batch leave it unchanged.
     #[must_use]
     pub fn is_independent(&self) -> bool {
-        self.keys.is_empty() && self.csi.as_ref().is_none_or(|csi| csi.limits.is_empty())
+        self.keys.is_empty()
+            && self
+                .csi
+                .as_ref()
+                .is_none_or(|csi| csi.limits.is_empty() && csi.real_nodes.is_none())
     }
 }
 
@@ -75,6 +79,12 @@ pub struct CsiDemand {
     pub obstacles: BTreeSet<String>,
     /// The limits of the nodes that have any.
     pub limits: BTreeMap<NodeId, Vec<AttachLimit>>,
+    /// Whether no new node would be acceptable, because of other data, other users or a driver that is not installed.
+    pub rejects_new_nodes: bool,
+    /// The node affinity of each volume.
+    pub affinities: Vec<Vec<ConstraintSet>>,
+    /// Set in a trial with hypothetical nodes. Any node but these is assumed to get the drivers, and needs only the `affinities`.
+    pub real_nodes: Option<BTreeSet<NodeId>>,
 }
 
 /// The room that a node has for the volumes of one driver.

@@ -59,6 +59,13 @@ impl VolumeBindings {
         let nodes = demand
             .nodes
             .get_or_insert_with(|| cache.nodes.iter().map(|(_, used)| used.id).collect());
+        if let Some(real) = &csi.real_nodes {
+            nodes.retain(|node| real.contains(node));
+            let all = cache.nodes.iter().filter_map(|(_, used)| used.node.as_ref());
+            let new = all.filter(|node| !real.contains(&node.id));
+            let suitable = new.filter(|node| csi.affinities.iter().all(|sets| crate::satisfies_any(node, sets)));
+            nodes.extend(suitable.map(|node| node.id));
+        }
         for home in demand.keys.iter().filter_map(|key| self.nodes.get(key)) {
             nodes.retain(|node| node == home);
             csi.obstacles.insert("a volume is in use on another node".to_string());

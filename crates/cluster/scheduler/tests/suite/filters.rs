@@ -2,9 +2,9 @@
 
 use gantry_model::object::{Availability, ImageRecord, Node, NodeCondition, NodeStatus};
 use gantry_model::phase::Phase;
-use gantry_model::spec::{GenericResource, ServiceSpec, Toleration, VolumeRule};
+use gantry_model::spec::{ConstraintSet, GenericResource, ServiceSpec, Toleration, VolumeRule};
 use gantry_model::{ByteSize, MilliCpu, NodeId, Remedy};
-use gantry_scheduler::SchedulerCache;
+use gantry_scheduler::{CsiDemand, SchedulerCache};
 use gantry_state::Object;
 
 use crate::support::{NOW, build_cache, cache_of, chosen, host_port, labelled, node, replica, request, revision, spec};
@@ -416,4 +416,20 @@ fn disk_pressure_rejects_replicas() {
     let cache = with_node(|node| node.facts.conditions = [NodeCondition::DiskPressure].into());
     let expected = ("disk_pressure".to_string(), "has disk pressure".to_string());
     assert_eq!(rejection(cache, &spec()), Some(expected));
+}
+
+#[test]
+fn a_hypothetical_node_takes_a_csi_volume_only_in_its_zone() {
+    for (zone, fits) in [("a", true), ("b", false)] {
+        let mut cache = cache_of(vec![labelled(1, "zone", "a"), labelled(2, "zone", zone)]);
+        let constraints = vec!["node.labels.zone==a".parse().unwrap()];
+        let mut pending = request(100, 9, &spec());
+        pending.volumes.nodes = Some(Vec::new());
+        pending.volumes.csi = Some(Box::new(CsiDemand {
+            affinities: vec![vec![ConstraintSet { constraints }]],
+            real_nodes: Some([node(1).id].into()),
+            ..CsiDemand::default()
+        }));
+        assert_eq!(cache.place(&[pending], NOW)[0].result.is_ok(), fits, "{zone}");
+    }
 }

@@ -109,7 +109,7 @@ fn pending_requests(state: &State, services: &[ServiceId], now: Timestamp) -> Ve
         .filter(|replica| replica.relocation().is_some());
     let moving: BTreeSet<(ServiceId, Slot)> = moving.map(|replica| (replica.service, replica.slot)).collect();
     let mut unused = u64::MAX;
-    let mut requests = Vec::new();
+    let mut requests: Vec<Request> = Vec::new();
     for service in services {
         let plan = reconcile(&view, *service, &mut || {
             unused -= 1;
@@ -121,6 +121,10 @@ fn pending_requests(state: &State, services: &[ServiceId], now: Timestamp) -> Ve
             .filter(|request| state.replica(request.replica).is_some());
         let free = stored.filter(|request| request.node.is_none() && !moving.contains(&(*service, request.slot)));
         requests.extend(free.take(REQUESTS_MAX.div_ceil(services.len())));
+    }
+    let with_csi = requests.iter_mut().filter_map(|request| request.volumes.csi.as_mut());
+    for csi in with_csi.filter(|csi| !csi.rejects_new_nodes) {
+        csi.real_nodes = Some(state.nodes().map(|node| node.id).collect());
     }
     requests
 }

@@ -33,8 +33,7 @@ pub fn check_volumes(state: &State, service: &Service) -> Result<(), ApiError> {
         let reason = "a blue-green rollout would run two replicas on the same CSI volume";
         return Err(ApiError::about(ErrorCode::Conflict, service.reference(), reason).hint("use a rolling update"));
     }
-    let has_data = spec.has_local_data() || spec.has_private_data();
-    if !(has_data || has_modified_files(state, service) || spec.joined_services().next().is_some()) {
+    if !(spec.has_local_data() || has_modified_files(state, service) || spec.joined_services().next().is_some()) {
         return Ok(());
     }
     let group = Group::of(state, service, spec);
@@ -114,10 +113,7 @@ fn blue_green_conflict(state: &State, service: &Service) -> Option<Conflict> {
     let has_private_data = spec.has_private_data() || has_modified_files(state, service);
     (has_private_data && spec.is_blue_green()).then(|| Conflict {
         reason: "a blue-green rollout would run two replicas on the same writable volume".to_string(),
-        hint: match spec.placement.attached_volumes.is_empty() {
-            true => format!("use a rolling update; if the data is a cache, {OPT_OUT}"),
-            false => "use a rolling update".to_string(),
-        },
+        hint: format!("use a rolling update; if the data is a cache, {OPT_OUT}"),
         cause: Some(Cause::LocalData),
     })
 }

@@ -161,7 +161,8 @@ impl KubeletDirs {
     }
 }
 
-fn create_dir(dir: &Path) -> io::Result<()> {
+/// Creates a directory and its parents with the kubelet's mode.
+pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(DIR_MODE).create(dir)
 }
 

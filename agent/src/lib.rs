@@ -18,6 +18,7 @@
 
 mod config;
 mod container;
+mod csi;
 mod data_dir;
 mod drivers;
 mod engine;
@@ -270,6 +271,7 @@ impl Agent {
             docker_sockets: DockerSockets::new(config.run_dir.join("docker.replicas"), servers.clone()),
             volume_moves: Default::default(),
             volume_gate: volumes.gate(),
+            csi: Default::default(),
             has_session: Default::default(),
             session_server: Default::default(),
             standalone: Default::default(),
@@ -283,6 +285,7 @@ impl Agent {
         });
         // The first session may allocate the node's subnet.
         scans::scan_routes(&shared).await;
+        csi::restore(&shared, &config.data_dir).await?;
         moves::restore(&shared, &config.data_dir).await?;
         let mut pressure = pressure::Monitor::new(&config, Arc::clone(&shared), containers.clone());
         pressure.check().await;
@@ -389,6 +392,7 @@ impl Agent {
         tasks.running.spawn_boxed(supervisor.run());
         tasks.running.spawn_boxed(self.service.moves.clone().run());
         tasks.spawn(datapath.with_host_ports(host_ports).run());
+        tasks.spawn_until_cancelled(csi::run(Arc::clone(&shared), member.servers.clone()));
         self.spawn_membership(&mut tasks, &session);
         self.spawn_monitors(&mut tasks);
         self.spawn_services(&mut tasks, listener, &session);

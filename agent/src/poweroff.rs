@@ -128,6 +128,9 @@ async fn shut_down(shared: &Shared, began_at: Timestamp, exit_by: Timestamp) {
         tracing::warn!("not all containers have stopped in time; killing them");
         return;
     }
+    if shared.csi.has_volumes() && !completes_by(shared, exit_by, shared.csi.all_unstaged()).await {
+        tracing::warn!("not all CSI volumes were unstaged in time; they stay attached to this node");
+    }
     if held_addresses {
         // The new holder passes the open connections back to this node.
         shared.clock.sleep_until(Some(began_at.after(SIGNAL_DELAY_MAX))).await;

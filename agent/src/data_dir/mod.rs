@@ -10,6 +10,7 @@
 //! | `replicas/ID/record.json` | spec, lifecycle state and image metadata of a replica |
 //! | `replicas/ID/boot.json` | for a container that may complete, the boot in which it was last started |
 //! | `replicas/ID/…` | bundle, log and anonymous volumes (owned by the drivers) |
+//! | `csi/` | the journal of calls to CSI drivers (see `csi`) |
 //! | `retained-logs/` | logs of removed replicas (see `retained_logs`) |
 //! | `trash/` | directories that are being deleted (see `trash`) |
 //! | `volumes/.moves/` | records and incoming copies of volume moves (see `moves`) |

@@ -582,7 +582,14 @@ fn resolved(mount: &ReadyMount) -> ResolvedMount {
 #[async_trait]
 impl Runtime for Containers {
     async fn launch(&self, launch: Arc<LaunchSpec>, attempt: Attempt) -> Result<StartedContainer, LaunchFailure> {
-        let names = launch.mounts.iter().filter_map(volumes::name_of).collect();
+        // The path of a CSI volume does not show its name.
+        let declared = volumes::mounted(launch.namespace.as_ref(), &launch.container);
+        let names = launch
+            .mounts
+            .iter()
+            .filter_map(volumes::name_of)
+            .chain(declared)
+            .collect();
         let claim = self.exclude_freezes(launch.id, names).await;
         let inner = Arc::clone(&self.inner);
         let namespace = launch.namespace.clone().filter(|_| launch.may_populate());

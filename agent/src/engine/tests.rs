@@ -69,6 +69,7 @@ impl Fixture {
             docker_sockets: Default::default(),
             volume_moves: Default::default(),
             volume_gate: Default::default(),
+            csi: Default::default(),
             has_session: Default::default(),
             session_server: Default::default(),
             standalone: Default::default(),

@@ -10,6 +10,7 @@ use gantry_model::version::VersionRange;
 use gantry_model::volume_move::MoveAssignment;
 use tokio::sync::{broadcast, watch};
 
+use crate::csi::CsiVolumes;
 use crate::data_dir::Disk;
 use crate::drivers::Drivers;
 use crate::drivers::volumes::gate::MoveGate;
@@ -67,6 +68,8 @@ pub struct Shared {
     pub volume_moves: watch::Sender<Option<Vec<MoveAssignment>>>,
     /// The volume names that moves have reserved.
     pub volume_gate: MoveGate,
+    /// The CSI drivers and their volumes.
+    pub csi: CsiVolumes,
     /// The one-off commands that start with a client attached.
     pub one_offs: OneOffs,
     /// Whether a session with the leader is open.

@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use gantry_datapath::TunnelStatus;
 use gantry_model::assignment::NodeAssignment;
 use gantry_model::container::{AttachedContainer, network_id};
+use gantry_model::csi::CsiReport;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{NODE_CONDITIONS_MAX, NodeCondition, NodeFacts, PreparedImage};
 use gantry_model::volume_copy::VolumeCopy;
@@ -107,6 +108,8 @@ pub struct NodeDynamicInfo {
     pub volume_moves: BTreeMap<MoveId, MoveReport>,
     /// The images that the node is asked to prepare, by namespace and digest, with the report once there is one.
     pub prepared_images: BTreeMap<(Name, String), Option<PreparedImage>>,
+    /// The CSI drivers and volumes.
+    pub csi: CsiReport,
     /// The CDI devices.
     pub devices: crate::drivers::cdi::Inventory,
     /// The destinations of the machine's own routes.
@@ -196,6 +199,7 @@ impl NodeDynamicInfo {
             devices: Some(self.devices.names.clone()),
             device_aliases: self.devices.aliases.clone(),
             conditions: self.conditions.iter().take(NODE_CONDITIONS_MAX).cloned().collect(),
+            csi: self.csi.clone().into(),
             ..facts.clone()
         }
     }

@@ -22,7 +22,7 @@ use gantry_runtime::{HostFile, LaunchOptions, UserIds};
 use super::error::PrepareError;
 use super::template::TemplateContext;
 use super::values::{Values, resolve_user};
-use super::volumes::{MountSteps, check_host_paths, check_present, prepare_shared};
+use super::volumes::{CsiMounts, MountSteps, check_host_paths, check_present, prepare_shared};
 use super::{devices, joins, project_files, seccomp};
 use crate::container::files::{self, HostInfo};
 use crate::data_dir::Record;
@@ -274,7 +274,8 @@ async fn prepare_content(
         .resolve(&mut container)
         .map_err(PrepareError::blocked)?;
     let mut others = mount_images(shared, item.namespace.as_str(), &container).await?;
-    others.extend(sockets);
+    let csi = CsiMounts::take(shared, item, target, &mut container).await?;
+    others.extend(sockets.into_iter().chain(csi.ready));
     for join in target.joins.iter() {
         if !join.kind.is_volumes() {
             continue;
@@ -316,6 +317,7 @@ async fn prepare_content(
     limit_volumes(shared, item, &container, &mounts).await;
     mounts.retain(|mount| !mount.target.starts_with(UNUSED_TARGET_PREFIX));
     mounts.extend(others);
+    container.mounts.extend(csi.taken);
     Ok(Content {
         container,
         image,

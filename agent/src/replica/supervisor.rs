@@ -162,6 +162,7 @@ impl Supervisor {
             (saved, None)
         };
         shared.cluster_view.store(Arc::new(ClusterView::of(&set)));
+        shared.csi.follow_outdated(set.node().and_then(|node| node.csi.clone()));
         let dynamic_info = shared.dynamic_info.subscribe();
         let mut core = Self {
             has_lease: shared.lease.is_held(),
@@ -243,6 +244,9 @@ impl Supervisor {
                 }
             }
             Wake::Incoming(Incoming::SessionOpening { held }) => {
+                self.shared
+                    .csi
+                    .follow_outdated(self.set.node().and_then(|node| node.csi.clone()));
                 // The attempt may have been cancelled.
                 drop(held.send(self.set.begin_session()));
             }
@@ -305,6 +309,9 @@ impl Supervisor {
         if delta.complete || view.changes_pods_of(&before) {
             self.shared.pod_data.send_replace(true);
         }
+        self.shared
+            .csi
+            .follow(self.set.node().and_then(|node| node.csi.clone()));
         let moves = self.set.node().map(|node| node.volume_moves.clone());
         self.shared
             .volume_moves
@@ -552,6 +559,7 @@ async fn remove_leftovers(shared: Arc<Shared>, left: Vec<ReplicaId>) -> TaskResu
 
 async fn remove_leftover(shared: &Arc<Shared>, id: ReplicaId) -> Result<(), ApiError> {
     shared.drivers.runtime.release(id).await?;
+    shared.csi.release(id);
     shared.drivers.network.detach(id).await?;
     shared.drivers.volumes.remove(id).await?;
     shared.drivers.runtime.release_sandbox(id).await?;

@@ -263,6 +263,7 @@ impl Worker {
             }
             self.apply(wake);
             if self.record.machine.is_at_rest() && self.is_idle() {
+                self.shared.csi.release(self.id());
                 self.node_shutdown.finish();
             }
             if *self.record.machine.state() == State::Gone && self.is_idle() {

@@ -17,10 +17,10 @@ use gantry_proto::api::{EnrollReply, EnrollRequest, RenewRequest};
 use gantry_proto::internal::session_server::{Session, SessionServer};
 use gantry_proto::internal::{
     AgentMessage, Assignments, AuthorizeFetchReply, AuthorizeFetchRequest, AuthorizeScrapeReply,
-    AuthorizeScrapeRequest, Heartbeat, Holder, IssuePodTokenReply, IssuePodTokenRequest, ListPodsReply,
-    LocateImageReply, LocateImageRequest, PingReply, PingRequest, PullAtStartReply, PullAtStartRequest,
-    RecordImagesRequest, Renewed, ServerMessage, Status as StatusItem, SyncImageNamesReply, SyncImageNamesRequest,
-    Welcome, agent_message, server_message,
+    AuthorizeScrapeRequest, CsiCredentials, GetCsiCredentialsRequest, Heartbeat, Holder, IssuePodTokenReply,
+    IssuePodTokenRequest, ListPodsReply, LocateImageReply, LocateImageRequest, PingReply, PingRequest,
+    PullAtStartReply, PullAtStartRequest, RecordImagesRequest, Renewed, ServerMessage, Status as StatusItem,
+    SyncImageNamesReply, SyncImageNamesRequest, Welcome, agent_message, server_message,
 };
 use gantry_rpc::{Credentials, WithLimits};
 use tokio::net::TcpListener;
@@ -338,6 +338,13 @@ impl Session for Server {
 
     async fn issue_pod_token(&self, _: Request<IssuePodTokenRequest>) -> Result<Response<IssuePodTokenReply>, Status> {
         Err(Status::unimplemented("this server knows no service accounts"))
+    }
+
+    async fn get_csi_credentials(
+        &self,
+        _: Request<GetCsiCredentialsRequest>,
+    ) -> Result<Response<CsiCredentials>, Status> {
+        Err(Status::unimplemented("this server knows no volumes"))
     }
 
     async fn pull_at_start(&self, _: Request<PullAtStartRequest>) -> Result<Response<PullAtStartReply>, Status> {

@@ -2,6 +2,7 @@
 //!
 //! The two `Open` methods bypass tonic (see `stream`), which handles all other calls.
 
+mod csi_credentials;
 mod hello;
 mod image_disputes;
 mod networks;
@@ -27,9 +28,10 @@ use gantry_proto::api::{Empty, ListNetworksReply};
 use gantry_proto::internal::session_server::{Session, SessionServer};
 use gantry_proto::internal::{
     AdmitBuildRequest, AgentMessage, AuthorizeFetchReply, AuthorizeFetchRequest, AuthorizeScrapeReply,
-    AuthorizeScrapeRequest, BuildLimits, IssuePodTokenReply, IssuePodTokenRequest, ListPodsReply, LocateImageReply,
-    LocateImageRequest, PingReply, PingRequest, PullAtStartReply, PullAtStartRequest, RecordImagesRequest,
-    ServerMessage, SyncImageNamesReply, SyncImageNamesRequest, relay_server, session_server,
+    AuthorizeScrapeRequest, BuildLimits, CsiCredentials, GetCsiCredentialsRequest, IssuePodTokenReply,
+    IssuePodTokenRequest, ListPodsReply, LocateImageReply, LocateImageRequest, PingReply, PingRequest,
+    PullAtStartReply, PullAtStartRequest, RecordImagesRequest, ServerMessage, SyncImageNamesReply,
+    SyncImageNamesRequest, relay_server, session_server,
 };
 use gantry_rpc::status::from_error;
 use gantry_rpc::{Caller, WithLimits};
@@ -236,6 +238,15 @@ impl Session for SessionService {
         let node = agent_id(&request)?;
         let issued = pod_token::issue(&self.0.context, node, request.into_inner()).await;
         issued.map(Response::new).map_err(|error| from_error(&error))
+    }
+
+    async fn get_csi_credentials(
+        &self,
+        request: Request<GetCsiCredentialsRequest>,
+    ) -> Result<Response<CsiCredentials>, Status> {
+        let node = agent_id(&request)?;
+        let credentials = csi_credentials::get(&self.0.context, node, request.get_ref()).await;
+        credentials.map(Response::new).map_err(|error| from_error(&error))
     }
 
     async fn pull_at_start(&self, request: Request<PullAtStartRequest>) -> Result<Response<PullAtStartReply>, Status> {

@@ -145,7 +145,7 @@ fn members(table: &mut Table) {
     table.service = "gantry.internal.v1.Session";
     table.add_empty(
         "Open Ping LocateImage AuthorizeFetch RecordImages SyncImageNames AuthorizeScrape ListPods IssuePodToken PullAtStart AdmitBuild \
-        ListAttachableNetworks",
+        GetCsiCredentials ListAttachableNetworks",
         NODE,
     );
 }

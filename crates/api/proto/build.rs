@@ -43,9 +43,25 @@ fn main() -> Result<(), Box<dyn Error>> {
         ".gantry.api.v1.AddChannelRequest",
         ".gantry.api.v1.AddChannelReply",
         ".gantry.api.v1.Secret",
+        ".gantry.internal.v1.CsiCredentials",
         ".gantry.internal.v1.RepositoryCredentials",
     ]);
     builder.compile_fds(with_lazy_fields_as_bytes(descriptors))?;
+    compile_csi(&root)
+}
+
+/// Generates the clients for CSI drivers, which are no part of Gantry's own API.
+fn compile_csi(root: &Path) -> Result<(), Box<dyn Error>> {
+    let files = ["csi/node.proto", "csi/registration.proto"].map(|file| root.join(file));
+    let with_secrets = [
+        ".csi.v1.StageRequest",
+        ".csi.v1.PublishRequest",
+        ".csi.v1.ExpandRequest",
+    ];
+    let builder = tonic_prost_build::configure().build_server(false).btree_map(".");
+    builder
+        .skip_debug(with_secrets)
+        .compile_fds(protox::compile(files, [root])?)?;
     Ok(())
 }
 

@@ -6,6 +6,7 @@ use gantry_model::Timestamp;
 use gantry_telemetry::seconds;
 
 use super::sample::{ContainerSample, NodeSample, PodSample};
+use crate::csi::stats::VolumeStats;
 use crate::host::interfaces::Traffic;
 
 /// A metric of each container.
@@ -13,6 +14,9 @@ type Metric = (&'static str, fn(&ContainerSample) -> Option<f64>);
 
 /// A counter of a network interface.
 type Counter = (&'static str, fn(&Traffic) -> u64);
+
+/// A gauge of each claim.
+type VolumeGauge = (&'static str, fn(&VolumeStats) -> i64);
 
 /// The CPU period of a container that sets none.
 const CPU_PERIOD_US: u64 = 100_000;
@@ -82,6 +86,15 @@ const TRAFFIC: [Counter; 4] = [
     ("packets_dropped", |traffic| traffic.dropped),
 ];
 
+const VOLUME_STATS: [VolumeGauge; 6] = [
+    ("capacity_bytes", |volume| volume.bytes.total),
+    ("available_bytes", |volume| volume.bytes.available),
+    ("used_bytes", |volume| volume.bytes.used),
+    ("inodes", |volume| volume.inodes.total),
+    ("inodes_free", |volume| volume.inodes.available),
+    ("inodes_used", |volume| volume.inodes.used),
+];
+
 /// A response that is being written.
 struct Text {
     body: String,
@@ -97,6 +110,17 @@ pub(super) fn kubelet(node: &NodeSample) -> String {
     text.add("kubelet_running_pods", [(String::new(), node.pods.len() as f64)]);
     let running = labels(&[("container_state", "running")]);
     text.add("kubelet_running_containers", [(running, containers)]);
+    for (name, value) in VOLUME_STATS.into_iter().filter(|_| !node.volumes.is_empty()) {
+        let series = node.volumes.iter().filter_map(|volume| {
+            let (namespace, claim) = volume.claim.as_ref()?;
+            let names = [
+                ("namespace", namespace.as_str()),
+                ("persistentvolumeclaim", claim.as_str()),
+            ];
+            Some((labels(&names), value(volume) as f64))
+        });
+        text.add(&format!("kubelet_volume_stats_{name}"), series);
+    }
     text.body
 }
 

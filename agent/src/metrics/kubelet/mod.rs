@@ -57,7 +57,7 @@ pub(super) fn paths(exporter: &Exporter) -> Router {
         router.route_layer(middleware::from_fn_with_state((exporter.clone(), resources), authorize))
     };
     let metrics = Router::new()
-        .route("/metrics", text(exposition::kubelet))
+        .route("/metrics", get(kubelet_metrics))
         .route("/metrics/cadvisor", text(exposition::cadvisor))
         // The usual ServiceMonitor scrapes these two, and a missing path raises the alert `TargetDown`.
         .route("/metrics/probes", get(|| async { ([(CONTENT_TYPE, TEXT)], "") }))
@@ -104,10 +104,21 @@ async fn measure(exporter: &Exporter) -> Result<NodeSample, Refusal> {
     sample.await.map_err(|error| Refusal::Unavailable(error.to_string()))
 }
 
+async fn measure_with_volumes(exporter: &Exporter) -> Result<NodeSample, Refusal> {
+    let mut sample = measure(exporter).await?;
+    sample.volumes = exporter.sources.shared.csi.stats().await;
+    Ok(sample)
+}
+
+async fn kubelet_metrics(State(exporter): State<Exporter>) -> Result<Response, Refusal> {
+    let sample = measure_with_volumes(&exporter).await?;
+    Ok(([(CONTENT_TYPE, TEXT)], exposition::kubelet(&sample)).into_response())
+}
+
 async fn stats_summary(State(exporter): State<Exporter>) -> Result<Response, Refusal> {
     let before = measure(&exporter).await?;
     tokio::time::sleep(CPU_WINDOW).await;
-    let now = measure(&exporter).await?;
+    let now = measure_with_volumes(&exporter).await?;
     Ok(([(CONTENT_TYPE, JSON)], summary::of(&before, &now).to_string()).into_response())
 }
 

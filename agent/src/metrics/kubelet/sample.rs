@@ -7,6 +7,7 @@ use gantry_model::phase::RunState;
 use gantry_model::spec::Resources;
 use gantry_model::{ApiError, ReplicaId, Timestamp};
 
+use crate::csi::stats::VolumeStats;
 use crate::data_dir::Record;
 use crate::host::capacity::meminfo_value;
 use crate::host::interfaces::{self, Interface};
@@ -29,6 +30,8 @@ pub(super) struct NodeSample {
     pub(super) disk: FileSystem,
     pub(super) interfaces: Vec<Interface>,
     pub(super) pods: Vec<PodSample>,
+    /// The CSI volumes, for the paths that show them.
+    pub(super) volumes: Vec<VolumeStats>,
 }
 
 #[derive(Debug, Default)]
@@ -87,6 +90,7 @@ impl NodeSample {
             disk: disk.unwrap_or_default(),
             interfaces: interfaces::of_process(std::process::id()),
             pods: records.iter().filter_map(|record| pod(sources, record)).collect(),
+            volumes: Vec::new(),
         })
     }
 

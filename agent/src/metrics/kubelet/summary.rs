@@ -6,6 +6,7 @@ use gantry_model::{ReplicaId, Timestamp};
 use serde_json::{Value, json};
 
 use super::sample::{ContainerSample, NodeSample, PodSample};
+use crate::csi::stats::VolumeStats;
 use crate::host::interfaces::Interface;
 
 /// The interval between two samples.
@@ -39,11 +40,12 @@ pub(super) fn of(before: &NodeSample, now: &NodeSample) -> Value {
         "fs": file_system,
         "runtime": {"imageFs": file_system},
     });
-    json!({"node": node, "pods": now.pods.iter().map(|pod| window.pod(pod)).collect::<Value>()})
+    json!({"node": node, "pods": now.pods.iter().map(|pod| window.pod(pod, &now.volumes)).collect::<Value>()})
 }
 
 impl Window {
-    fn pod(&self, pod: &PodSample) -> Value {
+    fn pod(&self, pod: &PodSample, volumes: &[VolumeStats]) -> Value {
+        let volumes = volumes.iter().filter(|volume| volume.pod_uids.contains(&pod.uid));
         let containers = pod.containers.iter().map(|container| {
             json!({
                 "name": container.name,
@@ -59,6 +61,19 @@ impl Window {
             "cpu": self.cpu(pod.sum(|own| own.stats.cpu.total_us), pod.sum(|own| self.used_us(own))),
             "memory": self.memory(&pod.containers),
             "network": self.network(&pod.interfaces),
+            "volume": volumes.map(|volume| self.volume(volume)).collect::<Value>(),
+        })
+    }
+
+    fn volume(&self, volume: &VolumeStats) -> Value {
+        let claim = volume
+            .claim
+            .as_ref()
+            .map(|(namespace, name)| json!({"name": name, "namespace": namespace}));
+        json!({
+            "time": self.time, "name": volume.name, "pvcRef": claim,
+            "capacityBytes": volume.bytes.total, "availableBytes": volume.bytes.available, "usedBytes": volume.bytes.used,
+            "inodes": volume.inodes.total, "inodesFree": volume.inodes.available, "inodesUsed": volume.inodes.used,
         })
     }
 

@@ -3,6 +3,7 @@
 //!
 //! **Invariant:** a projected volume that has files keeps them while one of its sources is missing.
 
+mod csi;
 mod paths;
 mod projected;
 #[cfg(test)]
@@ -23,10 +24,12 @@ use tokio::sync::{Mutex, watch};
 use super::error::PrepareError;
 use super::joins::retry;
 use super::values::{SizeError, ValueError, Values};
+use crate::csi::Publication;
 use crate::drivers::volumes::{check_subpath, name_on_node, open_if_unused};
 use crate::drivers::{ReadyMount, ReadySource};
 use crate::host::{blocking, blocking_in_start_turn};
 use crate::node::context::Shared;
+pub(super) use csi::CsiMounts;
 use projected::ProjectedVolume;
 
 /// Interval at which a blocked container or a failed update is retried, for causes that no assignment changes.
@@ -70,7 +73,6 @@ pub(super) async fn prepare_shared(
     item: &ReplicaAssignment,
     container: &Container,
 ) -> Result<Vec<Mount>, PrepareError> {
-    check_drivers(item, container)?;
     SharedVolumes::current(shared, item).wait_for_tokens().await?;
     let volumes = SharedVolumes::current(shared, item);
     let room = volumes.check_room().await?;
@@ -81,9 +83,12 @@ pub(super) async fn prepare_shared(
             reason: format!("shared volume '{}' is not declared", mount.volume),
             retryable: false,
         })?;
-        let path = volumes.ensure(volume).await?;
+        let path = match Publication::of_inline(&shared.kubelet_dirs.root(), item, volume) {
+            Some(publication) => publication.target,
+            None => volumes.ensure(volume).await?,
+        };
         let mut kind = MountKind::bind(path.to_string_lossy().into_owned(), false);
-        let is_first = prepared.insert(&volume.name);
+        let is_first = volume.csi.is_none() && prepared.insert(&volume.name);
         if is_first && let Some(projection) = &volume.projection {
             volumes.project(volume, projection, &room).await?;
         } else if is_first && let Some(group) = item.spec.template.fs_group {
@@ -101,23 +106,6 @@ pub(super) async fn prepare_shared(
         });
     }
     Ok(mounts)
-}
-
-/// As with the kubelet, no container starts without all volumes of its pod. One that an ephemeral container has added delays no other.
-fn check_drivers(item: &ReplicaAssignment, container: &Container) -> Result<(), PrepareError> {
-    for volume in item.spec.template.volumes.iter() {
-        let Some(driver) = volume.csi.as_ref().map(|csi| &csi.driver) else {
-            continue;
-        };
-        let name = &volume.name;
-        let mut added = item.pod.iter().flat_map(|pod| &pod.ephemeral_volumes);
-        if container.shared_mounts.iter().any(|mount| mount.volume == *name) || added.all(|other| other.name != *name) {
-            return Err(PrepareError::Unmounted(format!(
-                "volume {name}: driver name {driver} not found in the list of registered CSI drivers: use a claim, nfs or hostPath"
-            )));
-        }
-    }
-    Ok(())
 }
 
 /// Makes a container wait while one of its volumes is missing from the disk, or one of the anonymous volumes of its slot.

@@ -18,6 +18,7 @@ pub use schema::MethodType;
 
 pub use generated::api::v1 as api;
 pub use generated::internal::v1 as internal;
+pub use generated::{csi, plugin_registration};
 
 /// Generated code refers to other packages by relative paths, so the modules mirror the package names.
 mod generated {
@@ -35,6 +36,16 @@ mod generated {
         pub mod v1 {
             tonic::include_proto!("gantry.api.v1");
         }
+    }
+
+    /// The client of a CSI driver's node service.
+    pub mod csi {
+        tonic::include_proto!("csi.v1");
+    }
+
+    /// The client of the service by which a CSI driver registers.
+    pub mod plugin_registration {
+        tonic::include_proto!("pluginregistration");
     }
 
     pub mod internal {

@@ -285,17 +285,78 @@ pub fn issue_to_pod(
     id: ReplicaId,
     projection: &TokenProjection,
 ) -> Result<PodToken, ApiError> {
-    let denied = |reason: &str| ApiError::denied(format!("replica {id}"), reason);
+    let (replica, cluster) = running_on(state, now, node, id)?;
+    let spec = state.extended_spec(replica);
+    if !spec.is_some_and(|spec| spec.template.tokens().contains(projection)) {
+        return Err(ApiError::denied(format!("replica {id}"), "does not mount this token"));
+    }
+    sign_for_pod(state, cluster, now, replica, projection)
+}
+
+/// Issues the tokens that a CSIDriver requests, for a pod on `node` that the caller knows to have a volume of that driver. Returns
+/// them as the volume context has them, or nothing if there are no requests or the replica has no account.
+///
+/// # Errors
+/// Fails if the pod is not meant to run on the node, or its account does not exist.
+pub fn issue_to_csi_driver(
+    state: &State,
+    now: Timestamp,
+    node: NodeId,
+    id: ReplicaId,
+    driver: &str,
+) -> Result<String, ApiError> {
+    let requests = state.csi_driver(driver).token_requests;
+    if requests.is_empty()
+        || state
+            .replica(id)
+            .and_then(|replica| account_name_of(state, replica))
+            .is_none()
+    {
+        return Ok(String::new());
+    }
+    let (replica, cluster) = running_on(state, now, node, id)?;
+    let mut tokens = json!({});
+    for request in requests {
+        let projection = TokenProjection {
+            audience: request.audience,
+            lifetime: request.lifetime.unwrap_or(TOKEN_LIFETIME_DEFAULT),
+        };
+        let token = sign_for_pod(state, cluster, now, replica, &projection)?;
+        let expiry = format_time(
+            now.after(projection.lifetime.min(cluster.config.max_token_ttl))
+                .millis(),
+        );
+        tokens[projection.audience.as_str()] = json!({"token": token.text, "expirationTimestamp": expiry});
+    }
+    Ok(tokens.to_string())
+}
+
+fn account_name_of(state: &State, replica: &Replica) -> Option<String> {
+    state.extended_spec(replica)?.template.identity.service_account.clone()
+}
+
+/// Returns a pod that may still get tokens on `node`, and the cluster that signs them.
+fn running_on(
+    state: &State,
+    now: Timestamp,
+    node: NodeId,
+    id: ReplicaId,
+) -> Result<(&Replica, &ClusterRecord), ApiError> {
     let replica = live_replica(state, id).filter(|replica| replica.node == Some(node));
     let replica = replica.filter(|replica| grace_end(state, replica).is_none_or(|end| now < end));
-    let (replica, cluster) = replica
-        .zip(state.cluster())
-        .ok_or_else(|| denied("is not meant to run on this node"))?;
-    let spec = state.extended_spec(replica);
-    let spec = spec.filter(|spec| spec.template.tokens().contains(projection));
-    let spec = spec.ok_or_else(|| denied("does not mount this token"))?;
-    let name = spec.template.identity.service_account.as_deref().unwrap_or_default();
-    let account = find(state, KubeKind::ServiceAccount, replica.namespace.as_str(), name).ok_or_else(|| {
+    let denied = || ApiError::denied(format!("replica {id}"), "is not meant to run on this node");
+    replica.zip(state.cluster()).ok_or_else(denied)
+}
+
+fn sign_for_pod(
+    state: &State,
+    cluster: &ClusterRecord,
+    now: Timestamp,
+    replica: &Replica,
+    projection: &TokenProjection,
+) -> Result<PodToken, ApiError> {
+    let name = account_name_of(state, replica).unwrap_or_default();
+    let account = find(state, KubeKind::ServiceAccount, replica.namespace.as_str(), &name).ok_or_else(|| {
         let object = format!("serviceaccount {name:?}");
         ApiError::not_found(object, "not found")
     })?;
@@ -312,7 +373,7 @@ pub fn issue_to_pod(
         projection.audience.as_str()
     };
     let mut claims = claims(&account, json!([audience]), now, now.after(lifetime));
-    claims[CLAIM_REPLICA] = id.to_string().into();
+    claims[CLAIM_REPLICA] = replica.id.to_string().into();
     claims[CLAIM_BINDING]["pod"] = json!({"name": pods::name_of(state, replica), "uid": pods::uid_in(state, replica)});
     Ok(PodToken {
         text: account_token::sign(cluster, &claims),

@@ -51,6 +51,30 @@ fn refusal(result: Result<PodToken, ApiError>) -> Option<ErrorCode> {
 }
 
 #[test]
+fn only_the_node_of_a_pod_gets_the_tokens_that_a_csi_driver_requests() {
+    let mut cluster = Cluster::new();
+    cluster.apply(
+        "CSIDriver/vault.example.com",
+        "spec: {tokenRequests: [{audience: bank}]}",
+    );
+    cluster.apply("Pod/a", VAULT);
+    let replica = replica_named(cluster.state(), "default", "a").unwrap();
+    let issue = |node: NodeId, driver: &str| {
+        accounts::issue_to_csi_driver(cluster.state(), cluster.now(), node, replica.id, driver)
+    };
+    let issued = issue(replica.node.unwrap(), "vault.example.com").unwrap();
+    let tokens: serde_json::Value = serde_json::from_str(&issued).unwrap();
+    let token = AccountToken::parse(tokens.text("bank.token")).unwrap();
+    let authenticated = accounts::authenticate(cluster.state(), &token, cluster.now()).unwrap();
+    assert_eq!(authenticated.audiences, ["bank"]);
+    assert_eq!(issue(replica.node.unwrap(), "other.example.com").unwrap(), "");
+    assert_eq!(
+        issue(NodeId(1), "vault.example.com").unwrap_err().code,
+        ErrorCode::Denied
+    );
+}
+
+#[test]
 fn a_node_gets_only_the_tokens_that_its_pods_mount_and_they_expire() {
     let mut cluster = Cluster::new();
     cluster.apply("Pod/a", VAULT);

@@ -117,3 +117,58 @@ fn read_secret(state: &State, secret: &CsiSecretRef) -> Result<BTreeMap<String, 
     }
     Ok(values)
 }
+
+#[cfg(test)]
+mod tests {
+    use gantry_model::csi::{CsiAttachment, CsiVolume};
+    use gantry_model::{ErrorCode, Uid};
+    use gantry_state::{Op, Transaction};
+
+    use super::*;
+
+    /// The volume `pv` has an attachment to node 1, and a stage secret that does not exist.
+    fn state_with(phase: CsiPhase) -> State {
+        let attachment = CsiAttachment {
+            uid: Uid(1),
+            volume: CsiVolume {
+                name: "pv".to_string(),
+                stage_secret: Some(CsiSecretRef {
+                    namespace: "storage".to_string(),
+                    name: "key".to_string(),
+                }),
+                ..CsiVolume::default()
+            },
+            node: NodeId(1),
+            node_name: "alpha".to_string(),
+            driver_node_id: "i-1".to_string(),
+            skips_attach: false,
+            phase,
+            since: Timestamp(0),
+            publish_context: BTreeMap::new(),
+            expand_to: None,
+            failure: None,
+        };
+        let mut state = State::default();
+        drop(state.apply(1, 1, &Transaction::new(Timestamp(0), vec![Op::put(attachment)])));
+        state
+    }
+
+    #[test]
+    fn a_secret_is_read_only_for_the_node_that_its_volume_is_attached_to() {
+        for (node, phase, replica_id, expected) in [
+            (1, CsiPhase::Attached, String::new(), ErrorCode::NotFound),
+            (2, CsiPhase::Attached, String::new(), ErrorCode::Denied),
+            (1, CsiPhase::Releasing, String::new(), ErrorCode::Denied),
+            (1, CsiPhase::Attached, ReplicaId(7).to_string(), ErrorCode::Denied),
+        ] {
+            let request = GetCsiCredentialsRequest {
+                method: "NodeStageVolume".to_string(),
+                volume: "pv".to_string(),
+                replica_id,
+                is_inline: false,
+            };
+            let error = collect(&state_with(phase), Timestamp(0), NodeId(node), &request).err();
+            assert_eq!(error.map(|error| error.code), Some(expected), "{node} {phase:?}");
+        }
+    }
+}

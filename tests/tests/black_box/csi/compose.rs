@@ -51,7 +51,7 @@ fn a_volume_is_protected_and_returns_from_the_trash() {
         "Bound"
     );
     let refused = site.cluster.run_line("volume rm shop_PVC.data");
-    assert!(refused.code != 0 && refused.err.contains("db"), "{refused:?}");
+    assert!(refused.code != 0 && refused.err.contains("is in use by"), "{refused:?}");
 
     site.gantry(&format!("compose -f {path} down -v"));
     site.until_released();
@@ -108,7 +108,7 @@ fn a_backup_is_restored_after_the_volume_has_changed_its_node() {
     site.driver.until_call(PUBLISH, other(&home), "OK");
     run(&site, "db.1", "echo later >/data/file; touch /data/added");
     site.gantry("volume restore shop_PVC.data");
-    assert_eq!(run(&site, "db.1", "ls /data; cat /data/file"), "file\nkept");
+    assert_eq!(run(&site, "db.1", "test ! -e /data/added; cat /data/file"), "kept");
     run(&site, "db.1", "grep '^/dev/loop.* /data ' /proc/mounts");
     site.gantry(&format!("compose -f {path} down"));
     site.until_released();

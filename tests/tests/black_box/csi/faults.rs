@@ -20,7 +20,7 @@ fn failed_calls_and_an_empty_publish_are_explained_and_repeated() {
         site.until_prints("explain db", &[NAME, method, message]);
         site.driver.heal(method);
     }
-    site.until_prints("explain db", &[NAME, PUBLISH, "mounted"]);
+    site.until_prints("explain db", &[NAME, PUBLISH, "nothing is mounted"]);
     assert_eq!(site.kubectl("get pod db-0 -o jsonpath={.status.phase}"), "Pending");
     site.driver.heal(PUBLISH);
     site.run("db", "grep '^/dev/loop.* /data ext4' /proc/mounts");

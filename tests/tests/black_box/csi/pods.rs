@@ -163,7 +163,7 @@ fn a_pod_waits_for_a_free_attachment_in_the_zone_of_its_volume() {
         site.until_running_on("first", "h3");
     }
     site.until_field("pvc/second", "/status/phase", "Bound");
-    site.until_prints("explain second --nodes", &["limit"]);
+    site.until_prints("explain second --nodes", &["the volume limit of driver"]);
     assert_eq!(site.kubectl("get pod second-0 -o jsonpath={.spec.nodeName}"), "");
 
     site.kubectl("delete statefulset first");

@@ -8,7 +8,7 @@ use gantry_model::claim_volumes::{claim_of, resource_of};
 use gantry_model::explain::{Explanation, WaitReason};
 use gantry_model::object::{Node, Replica, Service, Slot, VolumeRecord};
 use gantry_model::resource::{ClaimSettings, ResourceKey, StaticClaim};
-use gantry_model::spec::{ServiceSpec, VOLUME_SLOT};
+use gantry_model::spec::{ServiceSpec, UNUSED_TARGET_PREFIX, VOLUME_SLOT};
 use gantry_model::{Remedy, ReplicaId, hint};
 use gantry_scheduler::{VolumeDemand, satisfies_any};
 use gantry_state::{Key, Precondition, State, VolumeClaim};
@@ -37,7 +37,7 @@ pub(crate) fn slot_gate(state: &State, pod: (&Service, &ServiceSpec), slot: Slot
             .or_else(|| deletion_gate(state, &key))
             .or_else(|| static_gate(state.static_claim(&volume)?, &key.name))
             .or_else(|| type_gate(state, pod, slot, &volume, &key.name))
-            .or_else(|| mode_gate(state, &volume, wants_block(spec, slot, &volume), &key.name))
+            .or_else(|| mode_gate(state, &volume, wants_block(spec, slot, &volume)?, &key.name))
             .or_else(|| restore_gate(state, &volume))
             .or_else(|| exclusive_gate(state, service, &volume, &key.name))
     };
@@ -76,7 +76,7 @@ pub(crate) fn ephemeral_gate(state: &State, spec: &ServiceSpec, replica: Replica
         }
         deletion_gate(state, key)
             .or_else(|| static_gate(state.static_claim(&volume)?, name))
-            .or_else(|| mode_gate(state, &volume, wants_block(spec, slot, claim.placeholder), name))
+            .or_else(|| mode_gate(state, &volume, wants_block(spec, slot, claim.placeholder)?, name))
     })
 }
 
@@ -189,9 +189,16 @@ fn restore_gate(state: &State, volume: &str) -> Option<Explanation> {
     ))
 }
 
-fn wants_block(spec: &ServiceSpec, slot: Slot, volume: &str) -> bool {
+/// Returns whether the containers use a claim as a block device; `None` if they do not use it.
+fn wants_block(spec: &ServiceSpec, slot: Slot, volume: &str) -> Option<bool> {
+    let mounted = spec
+        .containers()
+        .flat_map(|container| &container.mounts)
+        .filter(|mount| !mount.target.starts_with(UNUSED_TARGET_PREFIX))
+        .filter_map(|mount| mount.kind.node_name())
+        .find(|mounted| slot.volume_name(mounted) == volume)?;
     let mut accesses = spec.placement.claim_access.iter();
-    accesses.any(|access| access.is_block && slot.volume_name(&access.volume) == volume)
+    Some(accesses.any(|access| access.is_block && access.volume == mounted))
 }
 
 /// A raw block device cannot be mounted, and a file system is no device.

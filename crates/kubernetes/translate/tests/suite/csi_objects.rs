@@ -212,6 +212,26 @@ fn a_claim_for_readers_cannot_write_to_a_single_writer_volume() {
 }
 
 #[test]
+fn a_block_claim_holds_back_only_a_pod_that_mounts_it() {
+    let mut cluster = Cluster::new();
+    register(&mut cluster, "i-1");
+    cluster.apply(VOLUME, &format!("{DISK}\n  volumeMode: Block"));
+    cluster.apply(CLAIM, "spec: {storageClassName: fast, volumeMode: Block}");
+    cluster.apply("Pod/a", MOUNT);
+    cluster.apply(
+        "Pod/b",
+        &MOUNT
+            .replace("volumeMounts", "volumeDevices")
+            .replace("mountPath", "devicePath"),
+    );
+    cluster.apply(
+        "Pod/c",
+        "spec: {volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]}",
+    );
+    assert_eq!(cluster.named_pods(), "a v1 Pending, b v1 Ready, c v1 Ready");
+}
+
+#[test]
 fn only_a_driver_that_attaches_can_fence() {
     const FENCES: &str = "metadata: {annotations: {gantry.io/detach-fences: 'true'}}";
     let mut cluster = Cluster::new();

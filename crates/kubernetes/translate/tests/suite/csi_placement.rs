@@ -312,3 +312,16 @@ fn a_restore_finds_the_users_and_attaches_an_unused_volume() {
     cluster.wait(10);
     assert_eq!(obstacle(cluster.state()), None);
 }
+
+#[test]
+fn an_eviction_stops_the_only_user_of_a_volume() {
+    let mut cluster = with_driver_on(&["n1"]);
+    bind(&mut cluster, "data");
+    deploy(&mut cluster, 1);
+    register(&mut cluster, "n2", None);
+    cluster.apply("Node/n1", "spec: {unschedulable: true}");
+    let pod = cluster.names("Pod").remove(0);
+    cluster.evict(&pod).unwrap();
+    release(&mut cluster, "n1");
+    assert_eq!(nodes(&cluster), ["n2"]);
+}

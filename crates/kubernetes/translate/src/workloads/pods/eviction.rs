@@ -123,7 +123,8 @@ pub(crate) fn explain_unreachable(state: &State, replica: &Replica) -> Option<St
 /// Whether the replica is the last one that serves, on a node that is being drained, so that its successor should start first.
 fn should_relocate(state: &State, service: &Service, replica: &Replica) -> bool {
     let spec = &service.spec;
-    let may_move = replica.slot.index().is_some() && !spec.mode.is_job() && !is_exclusive(spec) && !spec.is_pinned();
+    let may_overlap = !is_exclusive(spec) && !spec.is_single_writer();
+    let may_move = replica.slot.index().is_some() && !spec.mode.is_job() && may_overlap && !spec.is_pinned();
     let is_cordoned = replica
         .node
         .and_then(|id| state.node(id))

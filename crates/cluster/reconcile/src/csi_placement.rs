@@ -179,7 +179,9 @@ pub(crate) fn held_elsewhere(state: &State, replica: &Replica) -> Option<String>
 /// Whether a global service must stay on a drained node, because it may be a driver that has yet to unmount a volume there.
 /// One that has CSI volumes itself leaves first.
 pub(crate) fn may_serve_volumes(state: &State, spec: &ServiceSpec, node: &Node) -> bool {
-    if node.facts.csi.drivers.is_empty() || uses_driver(state, spec) {
+    // A driver is not registered while it restarts.
+    let is_unused = node.facts.csi.drivers.is_empty() && state.csi_attachments_on(node.id).next().is_none();
+    if is_unused || uses_driver(state, spec) {
         return false;
     }
     let running = state.replicas_on(node.id).filter(|replica| replica.holds_resources());

@@ -232,7 +232,10 @@ fn a_drain_stops_the_driver_after_its_volumes_are_unstaged() {
     deploy(&mut cluster, 1);
     register(&mut cluster, "n2", None);
     cluster.drain("n1");
+    // The driver restarts.
+    report(&mut cluster, "n1", |csi| csi.drivers.clear());
     cluster.wait(10);
+    register(&mut cluster, "n1", None);
     assert_eq!(nodes(&cluster), ["n1", "n2", "n2", "n3"]);
     assert_eq!(left_to_drain(cluster.state(), drained).len(), 1);
     release(&mut cluster, "n1");

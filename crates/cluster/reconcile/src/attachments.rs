@@ -25,8 +25,10 @@ pub fn unreported_node<'a>(state: &'a State, volume: &CsiVolume) -> Option<&'a N
     if volume.is_multi_node || state.recovery().is_none() {
         return None;
     }
-    let mut outdated = state.nodes().filter(|node| node.facts.is_outdated);
-    outdated.find(|node| node.facts.csi.drivers.contains_key(&volume.id.driver) && !node.is_out_of_service())
+    // It may have got the driver in that history too.
+    state
+        .nodes()
+        .find(|node| node.facts.is_outdated && !node.is_out_of_service())
 }
 
 /// Returns an attachment to another node that excludes one to `node`.

@@ -78,14 +78,14 @@ impl Attacher {
 
     fn note_node(&mut self, state: &State, node: &Node) {
         self.queue(state.csi_attachments_on(node.id).map(|attachment| &attachment.volume));
+        if node.facts.is_outdated {
+            self.queue_all(state);
+        }
         if node.facts.csi.drivers.is_empty() {
             return;
         }
         self.queue(state.replicas_on(node.id).flat_map(Replica::csi_volumes));
         self.queue(steps::restored_volumes(state));
-        if node.facts.is_outdated {
-            self.queue_all(state);
-        }
     }
 
     fn queue<'a>(&mut self, volumes: impl IntoIterator<Item = &'a CsiVolume>) {

@@ -16,7 +16,7 @@ use gantry_model::{ObjectRef, Uid, validate};
 use gantry_state::{NewEvent, State, Transaction};
 
 use crate::attachments::writes;
-use crate::record_once;
+use crate::{record_once, refused_nodes};
 
 /// The domains, with their subdomains, of the labels that only an operator sets.
 const RESERVED_DOMAINS: [&str; 3] = ["kubernetes.io", "k8s.io", "gantry.io"];
@@ -46,10 +46,15 @@ pub(super) fn accept(state: &State, node: &mut Node, transaction: &mut Transacti
         }
     }
     node.facts.csi = report.into();
-    let is_recovering = state.recovery().is_some_and(|recovery| !recovery.is_reconciled);
-    if known.map_or(is_recovering, |known| known.facts.is_outdated) {
+    if known.map_or_else(|| may_have_been_lost(state, node), |known| known.facts.is_outdated) {
         compare_after_restore(state, node, transaction);
     }
+}
+
+/// Whether a new node may have been a member in the history that a restore has lost.
+fn may_have_been_lost(state: &State, node: &Node) -> bool {
+    state.recovery().is_some_and(|recovery| !recovery.is_reconciled)
+        || (!node.facts.csi.volumes.is_empty() && refused_nodes::find_if_recovered(state).contains(&node.id))
 }
 
 /// The driver attaches and detaches by the node ID, so that must be the node's own, and the one that its attachments have.

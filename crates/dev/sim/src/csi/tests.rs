@@ -1,9 +1,11 @@
 //! Single faults with their exact outcomes, the injected bugs, and a short campaign.
 
 use gantry_model::csi::{CsiAttachment, CsiNodeDriver, CsiPhase};
+use gantry_model::event::EventKind;
 use gantry_model::fence::replacement_delay;
 use gantry_model::object::{Availability, ClusterConfig, NodeCondition};
-use gantry_model::{ByteSize, DurationMs, NodeId};
+use gantry_model::{ByteSize, DurationMs, NodeId, ObjectRef};
+use gantry_state::{Key, NewEvent, Op};
 
 use super::machine::Power;
 use super::project::{DRIVER, Setup, claim};
@@ -257,6 +259,34 @@ fn a_restore_withholds_the_volume_until_its_last_node_has_released_it() {
         assert_eq!(writer(&world), first);
         assert!(!world.machine(second).has_disk);
     }
+}
+
+#[test]
+fn a_restore_waits_for_a_node_that_lacked_the_driver_in_the_backup() {
+    let (mut world, first) = running(UNATTACHED, None);
+    for other in (1..=NODES).map(NodeId).filter(|other| *other != first) {
+        world.edit_node(other, |record| record.facts.csi.drivers.clear());
+    }
+    let second = restore_with_hung_writer(&mut world);
+    assert_ne!(second, first);
+    assert_eq!(writer(&world), second);
+}
+
+#[test]
+fn the_volume_of_a_node_that_joins_again_after_a_restore_is_recorded() {
+    let (mut world, node) = running(UNATTACHED, None);
+    let backup = world.state.clone();
+    world.restore(&backup);
+    let mut cluster = world.state.cluster().unwrap().clone();
+    cluster.recovery.as_mut().unwrap().is_reconciled = true;
+    let lost = Key::CsiAttachment(attachment(&world).key());
+    world.write(vec![Op::put(cluster), Op::Delete(lost), Op::Delete(Key::Node(node))]);
+    assert_eq!(world.state.csi_attachments().count(), 0);
+    let refused = NewEvent::new(ObjectRef::node(node.to_string()), EventKind::UnknownNode, "refused");
+    world.write(vec![Op::Record(refused)]);
+    let info = world.machine(node).info(node);
+    world.register(&info);
+    assert_eq!(attachment(&world).node, node);
 }
 
 #[test]

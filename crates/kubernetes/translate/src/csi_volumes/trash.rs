@@ -14,6 +14,7 @@ use gantry_env::Env;
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_leader::volumes::deletion::users;
 use gantry_model::claim_volumes::{released_key, volume_of};
+use gantry_model::resource::ObjectMeta;
 use gantry_model::volume_copy::COPY_RETENTION;
 use gantry_model::{ApiError, ByteSize, Timestamp};
 use gantry_state::{State, Transaction};
@@ -188,8 +189,9 @@ pub(super) fn is_requested(object: &Value) -> Option<bool> {
     object.at(ANNOTATIONS)[REQUESTED].as_str().map(|value| value != "false")
 }
 
-/// Moves the volume of a claim that this write has removed to the trash, if that is requested. A user has deleted it at `requested_at`.
-pub(crate) fn keep(write: &mut Write<'_>, claim: &Value, requested_at: Option<Timestamp>) -> Result<(), Status> {
+/// Moves the volume of a claim that this write has removed to the trash, if that is requested. So it does by default for a
+/// claim from before a restore, which may have lost a change of the policy to `Retain`.
+pub(crate) fn keep(write: &mut Write<'_>, claim: &Value, metadata: &ObjectMeta) -> Result<(), Status> {
     let state = write.state();
     let document = document::read(state, VOLUME, "", claim.text("spec.volumeName")).unwrap_or_default();
     let class = document::read(state, KubeKind::StorageClass, "", claim.text(CLASS)).unwrap_or_default();
@@ -198,18 +200,23 @@ pub(crate) fn keep(write: &mut Write<'_>, claim: &Value, requested_at: Option<Ti
         return Ok(());
     }
     let volume = volume_of(claim.text("metadata.namespace"), claim.text("metadata.name"));
+    let requested_at = metadata.deleted_at;
+    let is_restored =
+        |at: &Timestamp| !claim.has(storage::REPLICA) && state.recovery().is_some_and(|recovery| *at <= recovery.at);
     // A service from after the request, as after `down --volumes` and `up`, expects an empty volume.
     let was_in_use = users(state, &volume)
         .iter()
         .any(|user| !user.spec.class_volumes().is_empty() && requested_at.is_none_or(|at| user.created_at <= at));
     if !is_requested(claim)
         .or_else(|| is_requested(&class))
-        .unwrap_or(was_in_use)
+        .unwrap_or_else(|| was_in_use || is_restored(&metadata.created_at))
     {
         return Ok(());
     }
+    // A restored deletion has already been carried out once, and may have been undone, so it must not expire.
+    let deleted_at = requested_at.filter(is_restored).unwrap_or_else(|| write.env.now());
     let note = json!({
-        "uid": claim.at("metadata.uid"), "size": claim.at(REQUEST), "deletedAt": write.env.now().0,
+        "uid": claim.at("metadata.uid"), "size": claim.at(REQUEST), "deletedAt": deleted_at.0,
         "policy": document.at(POLICY), "wasInUse": was_in_use,
     });
     Entry { volume, document, note }.store(write)

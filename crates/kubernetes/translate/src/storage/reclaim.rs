@@ -155,7 +155,7 @@ pub(crate) fn release_volumes(write: &mut Write<'_>, removed: &Resource) -> Resu
         return Ok(());
     };
     let claim = document::value_of(ResourceType::named(KubeKind::PersistentVolumeClaim), removed);
-    trash::keep(write, &claim, removed.metadata.deleted_at)?;
+    trash::keep(write, &claim, &removed.metadata)?;
     for record in records(&state, &volume) {
         release(write, record, &claim)?;
     }

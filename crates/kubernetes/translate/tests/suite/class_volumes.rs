@@ -251,10 +251,8 @@ fn a_deleted_volume_expires_beside_its_successor() {
     assert_eq!(disk(&cluster), "Released Delete");
 }
 
-#[test]
-fn a_restored_cluster_empties_its_trash_only_on_request() {
-    let mut cluster = trashed();
-    let mut record = cluster.state().cluster().unwrap().clone();
+fn restore(cluster: &mut Cluster) {
+    let mut record = cluster.state().cluster().expect("it is initialised").clone();
     record.recovery = Some(Recovery {
         at: cluster.now(),
         former_servers: Vec::new(),
@@ -262,6 +260,28 @@ fn a_restored_cluster_empties_its_trash_only_on_request() {
         is_reconciled: true,
     });
     cluster.store([Object::from(record)]);
+}
+
+#[test]
+fn a_deletion_that_a_restore_repeats_keeps_the_volume() {
+    let mut cluster = with_driver();
+    cluster.apply(
+        CLAIM,
+        "{metadata: {finalizers: [example.com/hold]}, spec: {storageClassName: fast}}",
+    );
+    cluster.apply(VOLUME, DISK);
+    cluster.delete(CLAIM);
+    restore(&mut cluster);
+    cluster.wait(1);
+    cluster.apply(CLAIM, "metadata: {finalizers: null}");
+    expire_all(&mut cluster);
+    assert_eq!(disk(&cluster), "Released Retain");
+}
+
+#[test]
+fn a_restored_cluster_empties_its_trash_only_on_request() {
+    let mut cluster = trashed();
+    restore(&mut cluster);
     expire_all(&mut cluster);
     assert_eq!(disk(&cluster), "Released Retain");
     remove(&mut cluster, Removal::Final).unwrap();

@@ -29,6 +29,10 @@ pub(crate) const REQUESTED: &str = "gantry.io/trash";
 /// The annotation of a volume in the trash. It has [`Entry::note`] as JSON.
 const NOTE: &str = "gantry.io/deleted-claim";
 
+/// How much of a claim's labels and annotations is kept. Escaped as JSON, it still fits into the 256 KiB of a volume's annotations.
+const METADATA_BYTES_MAX: usize = 16 * 1024;
+
+const LABELS: &str = "metadata.labels";
 const VOLUME: KubeKind = KubeKind::PersistentVolume;
 const ANNOTATIONS: &str = "metadata.annotations";
 const POLICY: &str = "spec.persistentVolumeReclaimPolicy";
@@ -40,7 +44,7 @@ pub struct Entry {
     pub volume: String,
     /// The PersistentVolume.
     document: Value,
-    /// The claim's `uid` and `size`, `deletedAt` in milliseconds, the former `policy`, `wasInUse` and `isOrphaned`.
+    /// The claim's `uid`, `size` and `metadata`, `deletedAt` in milliseconds, the former `policy`, `wasInUse` and `isOrphaned`.
     note: Value,
 }
 
@@ -144,10 +148,15 @@ impl Entry {
     fn recover(self, write: &mut Write<'_>) -> Result<(), Status> {
         let key = ObjectKey::new(self.namespace(), self.document.text("spec.claimRef.name"));
         let size = size_at(&self.note, "size").min(self.size());
+        let mut claim = new_claim(write, &key, self.document.text(CLASS), size);
+        for path in [LABELS, ANNOTATIONS] {
+            for (name, value) in self.note.string_map(path) {
+                claim.at_mut(path)[name.as_str()] = value.into();
+            }
+        }
         let mut volume = self.into_original();
         volume.remove_at("spec.claimRef.uid");
         document::put(write, ResourceType::named(VOLUME), &volume)?;
-        let mut claim = new_claim(write, &key, volume.text(CLASS), size);
         claim.set("spec.volumeName", volume.text("metadata.name"));
         for path in ["spec.accessModes", "spec.volumeMode", "spec.volumeAttributesClassName"] {
             claim.set_or_omit(path, volume.at(path).clone());
@@ -217,9 +226,33 @@ pub(crate) fn keep(write: &mut Write<'_>, claim: &Value, metadata: &ObjectMeta) 
     let deleted_at = requested_at.filter(is_restored).unwrap_or_else(|| write.env.now());
     let note = json!({
         "uid": claim.at("metadata.uid"), "size": claim.at(REQUEST), "deletedAt": deleted_at.0,
-        "policy": document.at(POLICY), "wasInUse": was_in_use,
+        "policy": document.at(POLICY), "wasInUse": was_in_use, "metadata": kept_metadata(claim),
     });
     Entry { volume, document, note }.store(write)
+}
+
+/// Returns the labels and annotations that a recovered claim gets. Its settings take precedence, and those of its binding are left out.
+fn kept_metadata(claim: &Value) -> Value {
+    let mut entries = Vec::new();
+    for path in [LABELS, ANNOTATIONS] {
+        entries.extend(
+            claim
+                .string_map(path)
+                .into_iter()
+                .map(|(key, value)| (path, key, value)),
+        );
+    }
+    entries.sort_by_key(|(_, key, _)| !key.starts_with("gantry.io/"));
+    let mut kept = json!({});
+    let mut free_bytes = METADATA_BYTES_MAX;
+    for (path, key, value) in entries {
+        let is_of_binding = key.starts_with("pv.kubernetes.io/") || key.starts_with("volume.kubernetes.io/");
+        if !is_of_binding && let Some(rest) = free_bytes.checked_sub(key.len() + value.len()) {
+            free_bytes = rest;
+            kept.at_mut(path)[key.as_str()] = value.into();
+        }
+    }
+    kept.remove_at("metadata").unwrap_or_default()
 }
 
 /// Recovers a volume, given its name or its [`Entry::copy`]. After an error, the write must be discarded.

@@ -343,3 +343,24 @@ fn a_blue_green_rollout_cannot_share_an_attached_volume() {
     });
     assert_fails(result, "blue-green");
 }
+
+#[test]
+fn a_recovered_claim_has_its_labels_and_backups() {
+    let mut cluster = with_driver();
+    cluster.apply("Secret/restic", "stringData: {RESTIC_PASSWORD: secret}");
+    let annotations = json!({
+        "bulk": "x".repeat(20_000), "gantry.io/backup-to": "s3:https://s3.test/bucket", "gantry.io/backup-secret": "restic",
+    });
+    let claim = json!({"metadata": {"labels": {"app": "db"}, "annotations": annotations}, "spec": {"storageClassName": "fast"}});
+    cluster.apply(CLAIM, &claim.to_string());
+    cluster.apply(VOLUME, DISK);
+    remove(&mut cluster, Removal::Recoverable).unwrap();
+    undelete(&mut cluster, DATA).unwrap();
+    let recovered = cluster.get(CLAIM);
+    assert_eq!(recovered.text("metadata.labels.app"), "db");
+    assert_eq!(
+        recovered.at("metadata.annotations")["gantry.io/backup-secret"],
+        "restic"
+    );
+    assert!(!recovered.has("metadata.annotations.bulk"));
+}

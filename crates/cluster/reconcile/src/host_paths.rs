@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use gantry_model::object::Service;
-use gantry_model::spec::{LocalKind, Mode, MountKind, VolumeRule};
+use gantry_model::resource::LabelSelector;
+use gantry_model::spec::{ConstraintKey, LocalKind, Mode, MountKind, ServiceAffinityRule, VolumeRule};
 use gantry_model::{Cause, Name, NodeId, Warning};
 use gantry_scheduler::meets_constraints;
 use gantry_state::State;
@@ -30,11 +31,32 @@ impl HostPath<'_> {
                 .nodes
                 .iter()
                 .any(|node| other.nodes.iter().any(|theirs| theirs != node))
+            && !follows(self.service, other.service)
+            && !follows(other.service, self.service)
     }
 }
 
+/// Whether a required affinity keeps a service on the nodes of another in its namespace.
+fn follows(service: &Service, other: &Service) -> bool {
+    let placement = &service.spec.placement;
+    let requires_node = |rule: ServiceAffinityRule, within: Option<&ConstraintKey>| {
+        rule == ServiceAffinityRule::Affinity && within.is_none()
+    };
+    let by_name = placement
+        .service_affinity
+        .iter()
+        .any(|affinity| requires_node(affinity.rule, affinity.within.as_ref()) && affinity.service == other.name);
+    by_name
+        || placement.label_affinity.iter().any(|affinity| {
+            requires_node(affinity.rule, affinity.within.as_ref())
+                && affinity.is_local()
+                && LabelSelector::parse(&affinity.selector)
+                    .is_ok_and(|selector| selector.selects(&other.name, &other.spec.template.labels))
+        })
+}
+
 /// Returns a warning for each service of the namespace that mounts a host path of another service, or a path below it, if one of
-/// them writes to it and their constraints allow different nodes. Global services and those with `volumes: ignore` are exempt.
+/// them writes to it and their placement rules allow different nodes. Global services and those with `volumes: ignore` are exempt.
 #[must_use]
 pub fn host_path_warnings(state: &State, namespace: &Name) -> BTreeMap<Name, Warning> {
     let services = state.services_in(namespace);

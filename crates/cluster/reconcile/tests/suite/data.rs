@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_model::event::EventKind;
 use gantry_model::object::{Availability, NodeCondition, NodeStatus, Slot};
 use gantry_model::spec::{
-    Delivery, Mode, Mount, MountKind, ProjectMount, ServiceAffinity, ServiceAffinityRule, ServiceSpec, StartOrder,
-    Stateful, UpdateOrder, VolumeDevice, VolumeRule,
+    Delivery, LabelAffinity, Mode, Mount, MountKind, ProjectMount, ServiceAffinity, ServiceAffinityRule, ServiceSpec,
+    StartOrder, Stateful, UpdateOrder, VolumeDevice, VolumeRule,
 };
 use gantry_model::{DurationMs, Name, NodeId, Remedy, ServiceId, Timestamp};
 use gantry_reconcile::{
@@ -704,6 +704,22 @@ fn a_written_host_path_whose_users_may_be_on_different_nodes_is_a_warning() {
         let namespace = &world.state.service(id).expect("it exists").namespace;
         let found = host_path_warnings(&world.state, namespace);
         assert_eq!(found.len(), expected, "{first} {second}: {found:?}");
+    }
+    for (rule, expected) in [(ServiceAffinityRule::Affinity, 0), (ServiceAffinityRule::Weight(1), 2)] {
+        let (mut world, _) = World::with_nodes(2);
+        let mut spec = binding("/srv/uploads", false, None);
+        spec.template.labels.insert("tier".to_string(), "files".to_string());
+        let id = world.apply_spec("app", spec.clone());
+        spec.placement.label_affinity.push(LabelAffinity {
+            selector: "tier=files".to_string(),
+            namespaces: Vec::new(),
+            namespace_selector: None,
+            within: None,
+            rule,
+        });
+        world.apply_spec("web", spec);
+        let namespace = &world.state.service(id).expect("it exists").namespace;
+        assert_eq!(host_path_warnings(&world.state, namespace).len(), expected);
     }
 }
 

@@ -328,3 +328,19 @@ fn an_eviction_stops_the_only_user_of_a_volume() {
     release(&mut cluster, "n1");
     assert_eq!(nodes(&cluster), ["n2"]);
 }
+
+#[test]
+fn a_multi_node_volume_does_not_wait_for_another_node() {
+    let mut cluster = with_driver_on(&["n1"]);
+    provision(&mut cluster, "data", "Filesystem");
+    cluster.apply("PersistentVolume/data", "spec: {accessModes: [ReadWriteMany]}");
+    cluster.apply(CLAIM, "spec: {storageClassName: fast, accessModes: [ReadWriteMany]}");
+    deploy(&mut cluster, 1);
+    register(&mut cluster, "n2", None);
+    cluster.delay_stops(true);
+    cluster.drain("n1");
+    cluster.wait(1);
+    assert_eq!(nodes(&cluster), ["n1", "n2"]);
+    let phases = Vec::from_iter(cluster.state().csi_attachments().map(|attachment| attachment.phase));
+    assert_eq!(phases, [CsiPhase::Attached; 2]);
+}

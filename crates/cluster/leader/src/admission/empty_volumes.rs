@@ -7,6 +7,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use gantry_model::claim_volumes::claim_of;
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{Availability, Node, Service, VolumeRecord};
@@ -22,7 +23,7 @@ use gantry_state::{NewEvent, Op, State};
 
 use super::Decision;
 use crate::refused_nodes;
-use crate::volumes::deletion::matches_pattern;
+use crate::volumes::deletion::{self, matches_pattern};
 
 /// The number of volumes that a warning lists for each kind of alternative. A per-slot volume may have hundreds.
 const LISTED_MAX: usize = 3;
@@ -34,6 +35,8 @@ enum Alternative {
     Previous { data: String },
     /// The project no longer declares this volume of a removed service.
     Undeclared { data: String, service: Name },
+    /// No service mounts this CSI volume of the namespace.
+    Unused { volume: String },
     /// A project without services has a volume with the same key.
     OtherProject { data: String, project: Name },
     /// A deleted volume of the same name can be recovered.
@@ -55,6 +58,7 @@ impl fmt::Display for Alternative {
         match self {
             Self::Previous { data } => write!(formatter, "its previous data remains in {data}"),
             Self::Undeclared { data, service } => write!(formatter, "the data of service {service} remains in {data}"),
+            Self::Unused { volume } => write!(formatter, "unused data remains in volume {volume}"),
             Self::OtherProject { data, project } => write!(
                 formatter,
                 "project {project}, which has no services, has {data} (if this is the same project, use `-p {project}`)"
@@ -245,7 +249,7 @@ impl<'a> Applied<'a> {
             .take(LISTED_MAX)
             .map(|record| self.previous(record))
             .collect();
-        found.extend(self.left_claims());
+        found.extend(self.left_claims().into_iter().chain(self.unused_claims()));
         let named = || {
             let is_named =
                 |record: &&VolumeRecord| record.kind == LocalKind::Named && !is_anonymous_volume(&record.name);
@@ -386,6 +390,26 @@ impl<'a> Applied<'a> {
         names
             .take(LISTED_MAX)
             .map(|data| Alternative::Previous { data })
+            .collect()
+    }
+
+    /// Returns the CSI volumes that a new service may have had before its project was taken down.
+    fn unused_claims(&self) -> Vec<Alternative> {
+        if self.stored().is_some_and(|stored| !stored.deleting) {
+            return Vec::new();
+        }
+        let is_unused = |volume: &str| {
+            claim_of(volume).is_some_and(|(namespace, _)| namespace == self.application.namespace.as_str())
+                && self.state.claim_owner(volume).is_none()
+                && deletion::users(self.state, volume).is_empty()
+                && !self.application.services.values().any(|spec| spec.attaches(volume))
+        };
+        let unused = self.state.bound_csi_volumes().filter(|volume| is_unused(&volume.claim));
+        unused
+            .take(LISTED_MAX)
+            .map(|volume| Alternative::Unused {
+                volume: volume.claim.clone(),
+            })
             .collect()
     }
 

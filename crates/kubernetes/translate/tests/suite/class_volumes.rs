@@ -5,6 +5,7 @@ use gantry_env::Seeded;
 use gantry_kube_objects::Json;
 use gantry_kube_translate::Write;
 use gantry_kube_translate::csi_volumes::{self, Removal, trash};
+use gantry_leader::admission::empty_volumes::{self, Visibility};
 use gantry_leader::admission::{self, DeleteScope, policy};
 use gantry_model::claim_volumes::claim_key;
 use gantry_model::object::{Recovery, Replica};
@@ -50,17 +51,19 @@ fn attach(spec: &mut ServiceSpec, volume: &str) {
     spec.placement.attached_volumes = vec![volume.to_string()];
 }
 
+fn declare(spec: &mut ServiceSpec, volume: &str, class: &str, size_gib: u64) {
+    attach(spec, volume);
+    spec.volume_policies.push(VolumePolicy {
+        volume: Name::new("data").expect("a valid name"),
+        class: Some(class.to_string()),
+        size: Some(ByteSize(size_gib << 30)),
+        backup: None,
+        standby: None,
+    });
+}
+
 fn deploy(cluster: &mut Cluster, volume: &str, class: &str, size_gib: u64) -> Result<(), ApiError> {
-    cluster.apply_edited_natively("db", |spec| {
-        attach(spec, volume);
-        spec.volume_policies.push(VolumePolicy {
-            volume: Name::new("data").expect("a valid name"),
-            class: Some(class.to_string()),
-            size: Some(ByteSize(size_gib << 30)),
-            backup: None,
-            standby: None,
-        });
-    })
+    cluster.apply_edited_natively("db", |spec| declare(spec, volume, class, size_gib))
 }
 
 fn running() -> Cluster {
@@ -363,4 +366,41 @@ fn a_recovered_claim_has_its_labels_and_backups() {
         "restic"
     );
     assert!(!recovered.has("metadata.annotations.bulk"));
+}
+
+/// Returns the warnings of an apply of `db`.
+fn warnings(cluster: &Cluster, edit: impl FnOnce(&mut ServiceSpec)) -> String {
+    let state = cluster.state();
+    let [namespace, name] = ["default", "db"].map(|text| Name::new(text).expect("a valid name"));
+    let mut spec = ServiceSpec::default();
+    spec.template.first_mut().spec.image = "app:v1".to_string();
+    edit(&mut spec);
+    let application = admission::application_of(state, &namespace, &name, &spec);
+    let mut decision =
+        admission::apply(state, &Seeded::new(2, cluster.now()), &application, false).expect("it is valid");
+    empty_volumes::warn(state, &application, Visibility::Namespace, &mut decision);
+    csi_volumes::admit(state, &mut decision).expect("it is admitted");
+    decision.warnings().join("\n")
+}
+
+#[test]
+fn a_start_on_an_empty_volume_names_the_former_data() {
+    let with_class = |spec: &mut ServiceSpec| declare(spec, DATA, "fast", 1);
+    let without_class = |spec: &mut ServiceSpec| mount(spec, "default_data");
+    let mut local = with_driver();
+    local.apply_edited_natively("db", without_class).unwrap();
+    for (found, expected) in [
+        (warnings(&local, with_class), "remains in volume default_data"),
+        (
+            warnings(&running(), without_class),
+            "remains in volume default_PVC.data",
+        ),
+        (warnings(&trashed(), with_class), "gantry volume undelete"),
+    ] {
+        assert!(found.contains(expected), "{expected}: {found}");
+    }
+    assert!(!warnings(&running(), with_class).contains("empty"));
+    let mut stopped = running();
+    down(&mut stopped);
+    assert!(warnings(&stopped, without_class).contains("remains in volume default_PVC.data"));
 }

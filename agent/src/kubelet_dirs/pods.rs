@@ -21,8 +21,11 @@ use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::limits::truncate;
 use gantry_model::spec::container_run_id;
 use gantry_model::{ApiError, Name};
+use gantry_sys::mount::{MountChange, Propagation, attach, change, clone_tree};
+use gantry_sys::tree::open_directory;
 use nix::errno::Errno;
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::fcntl::AT_FDCWD;
+use nix::mount::{MntFlags, umount2};
 
 use super::{KubeletDirs, OWNER_LINK, create_dir, entries, mount_id};
 use crate::data_dir::{delete, io_error};
@@ -80,7 +83,7 @@ impl PodDir {
         let point = plugin.dir_in(&self.0).join(name);
         let mounted = create_dir(&point).and_then(|()| {
             if mount_id(&point)? == mount_id(&self.0)? {
-                mount(Some(source), &point, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
+                bind_privately(source, &point)?;
             }
             Ok(())
         });
@@ -225,6 +228,17 @@ fn set_link(link: &Path, target: &Path) -> Result<(), ApiError> {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         created => created.map_err(|error| io_error("create", link, &error)),
     }
+}
+
+/// A plain bind mount is a peer of its source. Its removal would also unmount what the host has mounted beneath the source since.
+fn bind_privately(source: &Path, point: &Path) -> Result<(), Errno> {
+    let tree = clone_tree(AT_FDCWD, source, false)?;
+    let private = MountChange {
+        propagation: Some(Propagation::Private),
+        ..MountChange::default()
+    };
+    change(&tree, private)?;
+    attach(&tree, open_directory(AT_FDCWD, point)?)
 }
 
 /// Containers that start concurrently may have mounted a volume more than once.

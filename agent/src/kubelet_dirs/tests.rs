@@ -59,3 +59,26 @@ fn logs_outlast_their_replica_by_one_collection_and_the_files_of_a_driver_stay()
     assert!(!link.is_symlink());
     assert_eq!(entries(&dirs.pods()).count(), 0);
 }
+
+#[test]
+fn unmounting_a_volume_leaves_the_hosts_mounts_beneath_its_source() {
+    if !nix::unistd::Uid::effective().is_root() {
+        return eprintln!("SKIP: needs root");
+    }
+    let none = None::<&str>;
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
+    for propagation in [MsFlags::MS_PRIVATE, MsFlags::MS_SHARED] {
+        mount(none, "/", none, propagation | MsFlags::MS_REC, none).unwrap();
+    }
+    let var = tempfile::tempdir().unwrap();
+    let source = var.path().join("source");
+    let disk = source.join("disk");
+    create_dir(&disk).unwrap();
+    let pod = KubeletDirs::beneath(var.path())
+        .pod_dir(&crate::testing::replica(1))
+        .unwrap();
+    pod.mount_volume(pods::VolumePlugin::Local, "pv", &source).unwrap();
+    mount(Some("tmpfs"), &disk, Some("tmpfs"), MsFlags::empty(), none).unwrap();
+    pod.unmount_volumes().unwrap();
+    nix::mount::umount(&disk).expect("it is still mounted");
+}

@@ -20,7 +20,8 @@ use crate::node::context::Shared;
 
 pub(super) const DRIVERS_FILE: &str = "drivers.json";
 
-const DAMAGE_REMEDY: &str = "delete the file and reboot the node, which unmounts the CSI volume that it describes";
+pub(super) const DAMAGE_REMEDY: &str =
+    "delete the file and reboot the node, which unmounts the CSI volume that it describes";
 
 /// The calls for a volume that have begun and have not been undone.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +36,8 @@ pub(super) struct Record {
     pub(super) publications: BTreeMap<PathBuf, Publication>,
     /// The targets whose call has succeeded, so that a container may be using them.
     pub(super) mounted: BTreeSet<PathBuf>,
+    /// The boot in which it was saved. The device file of a block volume can outlast a reboot, and then be that of another disk.
+    pub(super) boot: Option<String>,
 }
 
 impl Record {
@@ -44,10 +47,14 @@ impl Record {
 
     /// A deletion is not synced: after a power cut, the calls are undone once more. Blocks.
     pub(super) fn save(&self, dir: &Path) -> Result<(), ApiError> {
-        match self.is_empty() {
-            true => delete(&dir.join(file_name(&self.id))),
-            false => save(dir, &file_name(&self.id), self),
+        if self.is_empty() {
+            return delete(&dir.join(file_name(&self.id)));
         }
+        let current = Self {
+            boot: gantry_sys::boot_id(),
+            ..self.clone()
+        };
+        save(dir, &file_name(&self.id), &current)
     }
 }
 
@@ -94,6 +101,9 @@ pub(super) fn load(dir: &Path, exists: impl Fn(ReplicaId) -> bool) -> Result<Sta
             state.damaged.insert(name);
             continue;
         };
+        if record.boot != gantry_sys::boot_id() {
+            record.mounted.clear();
+        }
         record
             .mounted
             .retain(|target| record.publications.get(target).is_some_and(paths::is_mounted));

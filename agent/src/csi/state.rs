@@ -118,9 +118,15 @@ impl State {
         Ok(Some(publication))
     }
 
+    fn is_damaged(&self, id: &CsiVolumeId) -> bool {
+        !self.damaged.is_empty() && self.damaged.contains(&journal::file_name(id))
+    }
+
     fn grant(&self, id: &CsiVolumeId) -> Grant<'_> {
+        // A call would overwrite a damaged record, and with it the only sign of earlier mounts.
+        let plugin = self.plugin(&id.driver).filter(|_| !self.is_damaged(id));
         Grant {
-            settings: self.plugin(&id.driver).and(self.assignment.drivers.get(&id.driver)),
+            settings: plugin.and(self.assignment.drivers.get(&id.driver)),
             attachment: self
                 .assignment
                 .attachments
@@ -215,6 +221,10 @@ impl State {
     /// Returns why no call may be made.
     fn refusal(&self, publication: &Publication, grant: Grant<'_>) -> String {
         let driver = &publication.volume.id.driver;
+        if self.is_damaged(&publication.volume.id) {
+            let path = self.journal_dir.join(journal::file_name(&publication.volume.id));
+            return format!("{} is damaged: {}", path.display(), journal::DAMAGE_REMEDY);
+        }
         if let Some(reason) = self.assignment.refused_drivers.get(driver) {
             return format!("the cluster has refused its registration: {reason}");
         }
@@ -279,10 +289,7 @@ impl State {
         }
         for attachment in &self.assignment.attachments {
             let id = &attachment.volume.id;
-            if attachment.phase == CsiPhase::Releasing
-                && report.volume(id).is_none()
-                && !self.damaged.contains(&journal::file_name(id))
-            {
+            if attachment.phase == CsiPhase::Releasing && report.volume(id).is_none() && !self.is_damaged(id) {
                 report.released.insert(attachment.uid);
             }
         }

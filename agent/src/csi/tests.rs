@@ -319,3 +319,29 @@ fn only_the_empty_directories_of_a_pod_are_removed() {
     paths::remove(root.path(), &target).unwrap();
     assert_eq!(std::fs::read_dir(root.path().join("pods")).unwrap().count(), 0);
 }
+
+#[test]
+fn a_damaged_record_is_not_overwritten() {
+    let mut node = Node::requested();
+    node.state.damaged.insert(journal::file_name(&volume().id));
+    assert!(node.calls().is_empty());
+    assert!(node.state.obstacle(&publication(1)).contains("is damaged"));
+}
+
+#[test]
+fn a_target_of_an_earlier_boot_is_not_used_although_it_looks_published() {
+    let dir = tempfile::tempdir().unwrap();
+    let lasting = Publication {
+        target: "/proc".into(),
+        ..publication(1)
+    };
+    let mut node = Node::new(State::default());
+    node.state.request(&lasting);
+    assert_eq!(node.calls(), [STAGE, PUBLISH]);
+    let mut record = node.state.volumes[&volume().id].record.clone();
+    record.save(dir.path()).unwrap();
+    assert!(journal::load(dir.path(), |_| true).unwrap().is_published(&lasting));
+    record.boot = Some("earlier".to_string());
+    journal::save(dir.path(), &journal::file_name(&record.id), &record).unwrap();
+    assert!(!journal::load(dir.path(), |_| true).unwrap().is_published(&lasting));
+}

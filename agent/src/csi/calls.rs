@@ -189,11 +189,14 @@ impl VolumeTask {
             true => client.node_unstage_volume(message).await,
             false => client.node_unpublish_volume(message).await,
         };
+        let point = path.to_path_buf();
         if let Some(status) = response.err().filter(|status| status.code() != tonic::Code::NotFound) {
+            if call.step == Step::Unstage {
+                blocking(move || paths::drop_copied_mounts(&point)).await;
+            }
             return Err(status);
         }
         let root = self.shared.kubelet_dirs.root();
-        let point = path.to_path_buf();
         let removed = blocking(move || paths::remove(&root, &point)).await;
         removed.map_err(|_| Status::failed_precondition(format!("the driver has left {} mounted", path.display())))
     }

@@ -11,6 +11,7 @@ use gantry_model::csi::CsiVolume;
 use sha2::{Digest, Sha256};
 
 use super::Publication;
+use crate::kubelet_dirs::create_dir;
 use crate::offline::mounts_below;
 
 const PLUGIN_DIR: &str = "plugins/kubernetes.io/csi";
@@ -56,16 +57,36 @@ pub(super) fn is_mounted(publication: &Publication) -> bool {
         .any(|point| point.file_name() == target.file_name())
 }
 
+/// Returns whether anything is mounted at a path or beneath it, where some drivers stage. In doubt, it is. Blocks.
+fn has_mounts(path: &Path) -> bool {
+    let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+        return true;
+    };
+    let resolved = match parent.canonicalize() {
+        Ok(parent) => parent.join(name),
+        Err(error) => return error.kind() != ErrorKind::NotFound,
+    };
+    let Ok(points) = mounts_below(parent) else { return true };
+    points.iter().any(|point| point.starts_with(&resolved))
+}
+
+/// Replaces a mount point that is empty and no longer mounted here. The kernel then drops the mounts on it in other namespaces
+/// (`mount_namespaces(7)`), such as that of a container with the host's `/`, which keep the device busy. Blocks.
+pub(super) fn drop_copied_mounts(path: &Path) {
+    if fs::remove_dir(path).is_ok() {
+        // A driver may conclude from a missing directory that nothing is left to do.
+        drop(create_dir(path));
+    }
+}
+
 /// Removes a target or a staging path, and the empty directories of its volume and pod. Fails if it is still mounted. Blocks.
 pub(super) fn remove(root: &Path, path: &Path) -> io::Result<()> {
     let removed = match fs::remove_dir(path) {
         Err(error) if error.kind() == ErrorKind::NotADirectory => fs::remove_file(path),
         other => other,
     };
-    if removed
-        .as_ref()
-        .is_err_and(|error| error.kind() == ErrorKind::ResourceBusy)
-    {
+    // A mount causes other errors than `EBUSY` if it is further down, or if the node's disk has become read-only.
+    if removed.as_ref().is_err_and(|error| error.kind() != ErrorKind::NotFound) && has_mounts(path) {
         return removed;
     }
     // The container of a driver may have mounted any directory further up.

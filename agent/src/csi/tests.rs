@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use gantry_model::csi::{CsiAccessMode, CsiAttachment, CsiDriver, CsiPhase, CsiVolume, CsiVolumeId};
 use gantry_model::{ByteSize, NodeId, ReplicaId, Timestamp, Uid};
+use nix::mount::{MsFlags, mount, umount};
 
 use super::plugin::{Capability, Plugin};
 use super::state::{Next, State};
@@ -344,4 +345,20 @@ fn a_target_of_an_earlier_boot_is_not_used_although_it_looks_published() {
     record.boot = Some("earlier".to_string());
     journal::save(dir.path(), &journal::file_name(&record.id), &record).unwrap();
     assert!(!journal::load(dir.path(), |_| true).unwrap().is_published(&lasting));
+}
+
+#[test]
+fn a_mount_beneath_the_staging_path_is_not_overlooked() {
+    if !nix::unistd::Uid::effective().is_root() {
+        return eprintln!("SKIP: needs root");
+    }
+    let root = tempfile::tempdir().unwrap();
+    let staging = paths::staging(root.path(), &volume());
+    let point = staging.join("image");
+    std::fs::create_dir_all(&point).unwrap();
+    mount(Some("tmpfs"), &point, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
+    let removed = paths::remove(root.path(), &staging);
+    umount(&point).unwrap();
+    assert!(removed.is_err());
+    paths::remove(root.path(), &staging).unwrap();
 }

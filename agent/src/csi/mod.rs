@@ -79,6 +79,7 @@ impl CsiVolumes {
     pub(crate) async fn publish(&self, publications: &[Publication]) -> Result<(), Failure> {
         for publication in publications {
             publication.check_names()?;
+            publication.check_target(publications)?;
             self.verify(publication).await;
             self.state.send_modify(|state| state.request(publication));
         }

@@ -105,6 +105,17 @@ impl Publication {
         Err(self.failure("both names must be valid file names"))
     }
 
+    /// Checks that no other volume of the pod has the same target. Its driver would write or delete through this one's mount.
+    pub(super) fn check_target(&self, all: &[Self]) -> Result<(), Failure> {
+        if all
+            .iter()
+            .any(|other| other.target == self.target && other.volume.id != self.volume.id)
+        {
+            return Err(self.failure("an inline volume has the name of a PersistentVolume of its pod: rename it"));
+        }
+        Ok(())
+    }
+
     /// Returns the volume context. `tokens` is empty if the driver gets none.
     pub(super) fn context(&self, settings: &CsiDriver, tokens: String) -> BTreeMap<String, String> {
         let mut context = self.volume.attributes.clone();

@@ -362,3 +362,13 @@ fn a_mount_beneath_the_staging_path_is_not_overlooked() {
     assert!(removed.is_err());
     paths::remove(root.path(), &staging).unwrap();
 }
+
+#[tokio::test]
+async fn an_inline_volume_cannot_take_the_target_of_a_claim() {
+    let mut inline = publication(1);
+    inline.volume.id.handle = "csi-1".to_string();
+    let volumes = super::CsiVolumes::default();
+    let published = volumes.publish(&[publication(1), inline]).await;
+    assert!(published.is_err_and(|failure| failure.reason.contains("rename it")));
+    assert!(!volumes.has_volumes());
+}

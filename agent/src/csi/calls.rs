@@ -20,7 +20,7 @@ use super::paths;
 use super::plugin::{CALL_TIMEOUT, Capability, Plugin, describe, request, within};
 use super::state::{Call, Next};
 use super::volume::Step;
-use crate::host::blocking;
+use crate::host::{blocking, faults};
 use crate::kubelet_dirs::create_dir;
 use crate::node::context::Shared;
 
@@ -71,11 +71,20 @@ impl VolumeTask {
         if let Err(error) = &outcome {
             tracing::warn!(volume = %id, call = call.step.method(), %error, "CSI call failed");
         }
+        // An inline volume has no attachment to show the failure, and its replica has ended.
+        if call.publication.is_inline && (outcome.is_ok() || matches!(call.step, Step::Unpublish(_))) {
+            faults::record(&format!("unpublish the inline CSI volume {id}"), &outcome);
+        }
         let mut record = call.record.clone();
+        let mut warning = None;
         self.shared.csi.update(id, |volume| {
             volume.finish(outcome, self.shared.clock.now());
             record.clone_from(&volume.record);
+            warning = volume.republish_warning(&call.step);
         });
+        if let Some((replica, message)) = warning {
+            self.shared.outbox.warn(replica, message);
+        }
         if record.mounted.len() > call.record.mounted.len() {
             // Wakes the replicas whose preparation is blocked.
             self.shared.pod_data.send_modify(|_| {});

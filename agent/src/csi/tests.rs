@@ -10,6 +10,7 @@ use nix::mount::{MsFlags, mount, umount};
 
 use super::plugin::{Capability, Plugin};
 use super::state::{Next, State};
+use super::volume::Step;
 use super::{Publication, journal, paths};
 
 const DRIVER: &str = "disk.example.com";
@@ -242,6 +243,8 @@ fn an_inline_volume_needs_its_mode_and_is_only_published() {
     node.now = Timestamp(60_000);
     assert_eq!(node.call(Err("sealed")), Some(PUBLISH));
     assert!(node.state.is_published(&inline));
+    let warning = node.state.volumes[&volume().id].republish_warning(&Step::Publish(inline.target));
+    assert!(warning.unwrap().1.contains("NodePublishVolume: sealed"));
     node.state.release(ReplicaId(1));
     assert_eq!(node.calls(), [UNPUBLISH]);
 }

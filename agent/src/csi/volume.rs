@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use gantry_model::csi::{CsiAccessMode, CsiAttachment, CsiDriver, CsiFailure, CsiPhase};
 use gantry_model::limits::truncate;
-use gantry_model::{ByteSize, DurationMs, Timestamp};
+use gantry_model::{ByteSize, DurationMs, ReplicaId, Timestamp};
 
 use super::Publication;
 use super::journal::Record;
@@ -214,6 +214,18 @@ impl Volume {
             }
             Step::Expand(_, size) => self.expanded_to = Some(size),
         }
+    }
+
+    /// Returns the warning for a replica if `step` has failed to renew its mounted volume. No container waits for such a call.
+    pub(super) fn republish_warning(&self, step: &Step) -> Option<(ReplicaId, String)> {
+        let Step::Publish(target) = step else { return None };
+        let publication = self
+            .requested
+            .get(target)
+            .filter(|_| self.record.mounted.contains(target))?;
+        let CsiFailure { call, message } = &self.retries.get(step)?.failure;
+        let reason = format!("{call}: {message}; the volume stays mounted, and the call is repeated");
+        Some((publication.replica?, publication.failure(&reason).reason))
     }
 
     /// Notes that a target must not be used any more.

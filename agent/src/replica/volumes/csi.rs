@@ -3,6 +3,8 @@
 //! **Invariant:** the driver of local volumes never sees these mounts, so it creates no volume of their name.
 
 use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::time::Duration;
 use std::{fs, io};
 
 use gantry_model::assignment::ReplicaAssignment;
@@ -14,6 +16,10 @@ use crate::drivers::{ReadyMount, ReadySource};
 use crate::host::on_own_thread;
 use crate::node::context::Shared;
 use crate::replica::error::PrepareError;
+
+/// When a replica gets a warning that it still waits for [`FileSteps`]. The kubelet warns of a slow `fsGroup` after the same time.
+const SLOW_AFTER: Duration = Duration::from_secs(30);
+const SLOW_REASON: &str = "its file system does not respond, or fsGroup is changing many files: check the driver, or set fsGroupChangePolicy to OnRootMismatch";
 
 /// The mounts of CSI volumes in a container.
 #[derive(Default)]
@@ -134,7 +140,15 @@ async fn prepare(
         new_subpath: subpath.clone().filter(|_| container.spec.create_subpaths),
     };
     // A file system that hangs must hold neither a thread of the pool nor a turn of the namespace.
-    if let Err(error) = on_own_thread("csi-files", move || steps.apply()).await.flatten() {
+    let mut work = pin!(on_own_thread("csi-files", move || steps.apply()));
+    let outcome = tokio::select! {
+        outcome = &mut work => outcome,
+        () = tokio::time::sleep(SLOW_AFTER) => {
+            shared.outbox.warn(item.id, publication.failure(SLOW_REASON).reason);
+            work.await
+        }
+    };
+    if let Err(error) = outcome.flatten() {
         let failure = publication.failure(&format!("failed to prepare the mount at {}: {error}", mount.target));
         return Err(PrepareError::Blocked(failure.reason));
     }

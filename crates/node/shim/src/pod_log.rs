@@ -23,6 +23,8 @@ pub(crate) struct PodLog {
     path: PathBuf,
     file: File,
     size: u64,
+    /// Whether the last write has failed.
+    is_failing: bool,
 }
 
 impl PodLog {
@@ -32,6 +34,7 @@ impl PodLog {
             path: path.to_path_buf(),
             size: file.metadata()?.len(),
             file,
+            is_failing: false,
         };
         log.delete_old_files();
         Ok(log)
@@ -40,9 +43,25 @@ impl PodLog {
     /// Appends a record, whose `time` is in RFC 3339. Drops it if that fails.
     pub(crate) fn append(&mut self, time: &str, record: &[u8]) {
         let has_room = self.size < FILE_BYTES_MAX || self.rotate(time).is_ok();
-        if has_room && self.file.write_all(record).is_ok() {
-            self.size += record.len() as u64;
+        if has_room && self.write(record).is_err() && !std::mem::replace(&mut self.is_failing, true) {
+            // On a full disk, the file never reaches the size at which a rotation would make room.
+            self.delete_old_files();
         }
+    }
+
+    fn write(&mut self, record: &[u8]) -> io::Result<()> {
+        if self.is_failing {
+            let size = self.file.metadata()?.len();
+            // The next record must not become the end of a torn one.
+            if size > self.size {
+                self.file.write_all(b"\n")?;
+                self.size = size + 1;
+            }
+        }
+        self.file.write_all(record)?;
+        self.size += record.len() as u64;
+        self.is_failing = false;
+        Ok(())
     }
 
     fn rotate(&mut self, time: &str) -> io::Result<()> {
@@ -84,6 +103,19 @@ impl PodLog {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_record_that_a_full_disk_has_torn_does_not_damage_the_next() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut log = PodLog::open(&dir.path().join("0.log")).unwrap();
+        let full = OpenOptions::new().append(true).open("/dev/full").unwrap();
+        let mut file = std::mem::replace(&mut log.file, full);
+        log.append("", b"first\n");
+        file.write_all(b"fi").unwrap();
+        log.file = file;
+        log.append("", b"second\n");
+        assert_eq!(fs::read_to_string(&log.path).unwrap(), "fi\nsecond\n");
+    }
 
     #[test]
     fn rotations_within_a_second_overwrite_nothing_and_five_files_remain() {

@@ -262,7 +262,7 @@ fn host_access_in(state: &State, namespace: &Name) -> Option<HostAccess> {
             return Some(HostAccess::of_service(service, setting));
         }
     }
-    for record in state.volumes("") {
+    for record in state.all_volumes() {
         if let Some((owner, setting)) = directory_backup(record)
             && owner == namespace
         {

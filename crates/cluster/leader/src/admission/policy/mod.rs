@@ -367,6 +367,7 @@ fn writes_by_namespace<'a>(state: &'a State, ops: &'a [Op]) -> BTreeMap<&'a Name
 fn has_stored_backup(state: &State, volume: &str, namespace: &Name, setting: &str) -> bool {
     state
         .volumes(volume)
+        .chain(state.volume(volume).filter(|record| record.csi.is_some()))
         .filter_map(level::directory_backup)
         .any(|(owner, stored)| owner == namespace && stored == setting)
 }

@@ -181,6 +181,22 @@ fn a_volume_that_is_backed_up_to_a_directory_keeps_its_namespace_privileged() {
 }
 
 #[test]
+fn a_csi_volume_that_is_backed_up_to_a_directory_keeps_its_namespace_privileged() {
+    let mut cluster = Cluster::new();
+    let policy = serde_json::from_value(serde_json::json!({"to": "/backups", "secret": "restic"}));
+    let status = BackupStatus::new(name("shop"), policy.expect("a policy"), Timestamp(1));
+    let mut decision = Decision::from(storing(VolumeRecord {
+        backup: Some(Box::new(status)),
+        csi: Some(Box::default()),
+        ..volume_record("shop_PVC.data", "shop")
+    }));
+    raise_levels(&cluster.state, &cluster.env, &mut decision).expect("no level is set");
+    cluster.commit(&decision.transaction);
+    let demoted = cluster.level_change(Some(PodSecurityLevel::Baseline)).map(drop);
+    assert_fails(demoted, ErrorCode::Denied, "shop_PVC.data");
+}
+
+#[test]
 fn the_secret_of_a_backup_must_exist_and_cannot_be_deleted() {
     let mut cluster = Cluster::new();
     let valid = backed_up(&[("db", "/backups")]);

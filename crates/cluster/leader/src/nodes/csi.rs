@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::csi::{CsiNodeDriver, CsiPhase, CsiVolumeId};
 use gantry_model::event::EventKind;
+use gantry_model::limits::truncate;
 use gantry_model::object::Node;
 use gantry_model::spec::ConstraintKey;
 use gantry_model::{ObjectRef, Uid, validate};
@@ -24,6 +25,9 @@ const RESERVED_DOMAINS: [&str; 3] = ["kubernetes.io", "k8s.io", "gantry.io"];
 /// The exceptions, which Kubernetes' NodeRestriction leaves to nodes too.
 const TOPOLOGY_DOMAINS: [&str; 2] = ["topology.kubernetes.io", "failure-domain.beta.kubernetes.io"];
 
+/// The part of a reason that is stored. It is added to the node's facts after their size was checked.
+const REASON_BYTES_MAX: usize = 768;
+
 /// Replaces the reported drivers of `node` by the accepted ones, and gives it their labels.
 pub(super) fn accept(state: &State, node: &mut Node, transaction: &mut Transaction) {
     let known = state.node(node.id);
@@ -37,6 +41,7 @@ pub(super) fn accept(state: &State, node: &mut Node, transaction: &mut Transacti
                 .and_then(|()| add_labels(state, node, &driver.topology))
         {
             let name = name.escape_debug().to_string();
+            let reason = truncate(&reason, REASON_BYTES_MAX).to_string();
             let message = format!("refused the CSI driver {name}: {reason}");
             let event = NewEvent::new(ObjectRef::node(&node.name), EventKind::Warning, message);
             transaction.ops.extend(record_once(state, event));
@@ -110,7 +115,7 @@ fn add_labels(state: &State, node: &mut Node, topology: &BTreeMap<String, String
                     "its topology has {key}={value}, but the node has {key}={current}"
                 ));
             }
-            None if is_reserved(state, key) => {
+            None if is_reserved(state, key) || is_set_by_operator(state, node, key) => {
                 return Err(format!(
                     "its topology has {key}={value}, which only an operator may set; if it is right, run `gantry node update {} --label-add {key}={value}`",
                     node.name
@@ -144,6 +149,18 @@ fn is_reserved(state: &State, key: &str) -> bool {
     key.starts_with("gantry.")
         || (RESERVED_DOMAINS.iter().any(is_within) && !TOPOLOGY_DOMAINS.contains(&domain))
         || constraints.any(|constraint| matches!(&constraint.key, ConstraintKey::NodeLabel(label) if label == key))
+}
+
+/// Whether other nodes have a label that none of their drivers reports. A label outlasts a driver that restarts on all nodes, so one
+/// that is named like a topology does not count.
+fn is_set_by_operator(state: &State, node: &Node, key: &str) -> bool {
+    let domain = key.split_once('/').map_or("", |(domain, _)| domain);
+    if TOPOLOGY_DOMAINS.contains(&domain) || domain.split('.').any(|part| matches!(part, "topology" | "csi")) {
+        return false;
+    }
+    let others = || state.nodes().filter(|other| other.id != node.id);
+    let mut drivers = others().flat_map(|other| other.facts.csi.drivers.values());
+    others().any(|other| other.labels.contains_key(key)) && !drivers.any(|driver| driver.topology.contains_key(key))
 }
 
 /// Releases the attachments that the lost history may have detached, and records the volumes that it has given to the node.

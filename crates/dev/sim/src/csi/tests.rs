@@ -325,6 +325,23 @@ fn a_topology_adds_no_label_that_is_the_operators() {
 }
 
 #[test]
+fn a_topology_does_not_copy_the_label_of_another_node() {
+    let (mut world, _) = running(FENCED, None);
+    world.edit_node(NodeId(2), |record| {
+        record.labels.insert("example.com/pci".to_string(), "a".to_string());
+    });
+    for (node, key, is_accepted) in [
+        (1, "example.com/pci", false),
+        (2, "example.com/rack", true),
+        (1, "example.com/rack", true),
+    ] {
+        let topology = [(key.to_string(), "a".to_string())];
+        let reason = refusal(&mut world, NodeId(node), |driver| driver.topology = topology.into());
+        assert_eq!(reason.is_none(), is_accepted, "{node} {key}: {reason:?}");
+    }
+}
+
+#[test]
 fn a_node_id_is_unique_and_fixed_while_volumes_are_attached() {
     let (mut world, first) = running(FENCED, None);
     let other = NodeId(first.0 % NODES + 1);

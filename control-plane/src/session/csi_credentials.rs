@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use gantry_kube_translate::accounts;
-use gantry_model::csi::{CsiPhase, CsiSecretRef};
+use gantry_model::csi::{CsiPhase, CsiSecretRef, CsiVolume};
 use gantry_model::object::Replica;
 use gantry_model::spec::DataKind;
 use gantry_model::{ApiError, Name, NodeId, ReplicaId, Timestamp};
@@ -92,7 +92,7 @@ fn attached_source(
     let volume = match replica {
         Some(replica) => replica.csi_volumes().find(|volume| volume.name == request.volume)?,
         // Without a replica, only a backup or a restore mounts a volume.
-        None => attached.find(|volume| volume.name == request.volume)?,
+        None => attached.find(|volume| volume.name == request.volume && is_needed(state, node, volume))?,
     };
     let secret = match request.method.as_str() {
         "NodeStageVolume" => &volume.stage_secret,
@@ -102,6 +102,13 @@ fn attached_source(
     };
     let is_attached = state.csi_attachment(&volume.id, node)?.phase == CsiPhase::Attached;
     is_attached.then(|| (volume.id.driver.clone(), secret.clone()))
+}
+
+/// Whether the node has a replica with the volume, or makes its backups. After a restore of the cluster, an attachment alone may
+/// rest on the node's word.
+fn is_needed(state: &State, node: NodeId, volume: &CsiVolume) -> bool {
+    state.csi_users(&volume.id).any(|user| user.node == Some(node))
+        || state.volume(&volume.claim).is_some_and(|record| record.node == node)
 }
 
 fn read_secret(state: &State, secret: &CsiSecretRef) -> Result<BTreeMap<String, String>, ApiError> {
@@ -120,18 +127,22 @@ fn read_secret(state: &State, secret: &CsiSecretRef) -> Result<BTreeMap<String, 
 
 #[cfg(test)]
 mod tests {
-    use gantry_model::csi::{CsiAttachment, CsiVolume};
-    use gantry_model::{ErrorCode, Uid};
-    use gantry_state::{Op, Transaction};
+    use gantry_model::csi::CsiAttachment;
+    use gantry_model::spec::LocalKind;
+    use gantry_model::{ErrorCode, QualifiedName, Uid};
+    use gantry_state::{Object, Op, Transaction, VolumeClaim};
 
     use super::*;
 
+    const CLAIM: &str = "shop_PVC.data";
+
     /// The volume `pv` has an attachment to node 1, and a stage secret that does not exist.
-    fn state_with(phase: CsiPhase) -> State {
+    fn state_with(phase: CsiPhase, backup_node: u64) -> State {
         let attachment = CsiAttachment {
             uid: Uid(1),
             volume: CsiVolume {
                 name: "pv".to_string(),
+                claim: CLAIM.to_string(),
                 stage_secret: Some(CsiSecretRef {
                     namespace: "storage".to_string(),
                     name: "key".to_string(),
@@ -148,18 +159,29 @@ mod tests {
             expand_to: None,
             failure: None,
         };
+        let data = VolumeClaim {
+            key: CLAIM.to_string(),
+            kind: LocalKind::Named,
+            name: CLAIM.to_string(),
+            pinned: false,
+        };
+        let [namespace, name] = ["shop", "db"].map(|text| Name::new(text).expect("a valid name"));
+        let mut record = data.into_record(NodeId(backup_node), QualifiedName { namespace, name });
+        record.csi = Some(Box::default());
+        let ops = vec![Op::put(attachment), Op::put(Object::Volume(Box::new(record)))];
         let mut state = State::default();
-        drop(state.apply(1, 1, &Transaction::new(Timestamp(0), vec![Op::put(attachment)])));
+        drop(state.apply(1, 1, &Transaction::new(Timestamp(0), ops)));
         state
     }
 
     #[test]
-    fn a_secret_is_read_only_for_the_node_that_its_volume_is_attached_to() {
-        for (node, phase, replica_id, expected) in [
-            (1, CsiPhase::Attached, String::new(), ErrorCode::NotFound),
-            (2, CsiPhase::Attached, String::new(), ErrorCode::Denied),
-            (1, CsiPhase::Releasing, String::new(), ErrorCode::Denied),
-            (1, CsiPhase::Attached, ReplicaId(7).to_string(), ErrorCode::Denied),
+    fn a_csi_secret_is_read_only_for_a_node_that_has_and_needs_its_volume() {
+        for (node, backup_node, phase, replica_id, expected) in [
+            (1, 1, CsiPhase::Attached, String::new(), ErrorCode::NotFound),
+            (1, 2, CsiPhase::Attached, String::new(), ErrorCode::Denied),
+            (2, 2, CsiPhase::Attached, String::new(), ErrorCode::Denied),
+            (1, 1, CsiPhase::Releasing, String::new(), ErrorCode::Denied),
+            (1, 1, CsiPhase::Attached, ReplicaId(7).to_string(), ErrorCode::Denied),
         ] {
             let request = GetCsiCredentialsRequest {
                 method: "NodeStageVolume".to_string(),
@@ -167,7 +189,7 @@ mod tests {
                 replica_id,
                 is_inline: false,
             };
-            let error = collect(&state_with(phase), Timestamp(0), NodeId(node), &request).err();
+            let error = collect(&state_with(phase, backup_node), Timestamp(0), NodeId(node), &request).err();
             assert_eq!(error.map(|error| error.code), Some(expected), "{node} {phase:?}");
         }
     }

@@ -152,10 +152,14 @@ fn is_reserved(state: &State, key: &str) -> bool {
 }
 
 /// Whether other nodes have a label that none of their drivers reports. A label outlasts a driver that restarts on all nodes, so one
-/// that is named like a topology does not count.
+/// that is named like a topology or an installed driver does not count.
 fn is_set_by_operator(state: &State, node: &Node, key: &str) -> bool {
     let domain = key.split_once('/').map_or("", |(domain, _)| domain);
-    if TOPOLOGY_DOMAINS.contains(&domain) || domain.split('.').any(|part| matches!(part, "topology" | "csi")) {
+    let is_of_driver = state.resource(&State::csi_driver_key(domain)).is_some();
+    if is_of_driver
+        || TOPOLOGY_DOMAINS.contains(&domain)
+        || domain.split('.').any(|part| matches!(part, "topology" | "csi"))
+    {
         return false;
     }
     let others = || state.nodes().filter(|other| other.id != node.id);

@@ -53,7 +53,11 @@ pub fn track(state: &State, now: Timestamp, has_claim_policy: &dyn Fn(&CsiAttach
 fn new_record(state: &State, now: Timestamp, attachment: &CsiAttachment) -> Option<VolumeRecord> {
     let CsiVolume { id, claim, .. } = &attachment.volume;
     let is_bound = state.csi_volume(claim).is_some_and(|volume| volume.id == *id);
-    if attachment.phase != CsiPhase::Attached || !is_bound || state.volume(claim).is_some() {
+    if attachment.phase != CsiPhase::Attached
+        || !is_used(state, attachment)
+        || !is_bound
+        || state.volume(claim).is_some()
+    {
         return None;
     }
     let user = state
@@ -76,6 +80,12 @@ fn new_record(state: &State, now: Timestamp, attachment: &CsiAttachment) -> Opti
         created_at: Some(now),
         ..data.into_record(attachment.node, state.data_user(user))
     })
+}
+
+/// Whether an attachment entitles its node to the credentials of the backups. After a restore of the cluster, one without a replica
+/// may rest on the node's word.
+fn is_used(state: &State, attachment: &CsiAttachment) -> bool {
+    state.recovery().is_none() || gantry_reconcile::attachments::users(state, attachment).next().is_some()
 }
 
 fn bound_volume<'a>(state: &'a State, record: &VolumeRecord) -> Option<&'a CsiVolume> {
@@ -109,7 +119,10 @@ fn follow(state: &State, record: &VolumeRecord) -> Option<Op> {
     if is_attached(state, volume, record.node) {
         return None;
     }
-    let mut nodes = state.csi_attachments_of(&volume.id).map(|attachment| attachment.node);
+    let used = state
+        .csi_attachments_of(&volume.id)
+        .filter(|attachment| is_used(state, attachment));
+    let mut nodes = used.map(|attachment| attachment.node);
     let node = match nodes.find(|node| is_attached(state, volume, *node)) {
         Some(node) => node,
         None if has_driver(state, volume, record.node) => return None,

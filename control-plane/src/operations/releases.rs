@@ -130,7 +130,7 @@ fn authorize(state: &State, call: &Call, namespace: &Name, decision: &Decision) 
                 .references()
                 .map(|reference| (verb::GET, Kind::from(reference.kind).plural())),
         );
-        if !spec.template.tokens().is_empty() {
+        if !spec.template.tokens().is_empty() || spec.template.csi_secrets().next().is_some() {
             needed.insert((verb::GET, resource::SECRETS));
         }
         if spec.ingress.iter().any(|rule| rule.secrets().next().is_some()) {

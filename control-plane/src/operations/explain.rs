@@ -18,6 +18,7 @@ use gantry_scheduler::{Headroom, NodeRemovalImpact, Request, SchedulerCache};
 use gantry_state::{Key, State};
 
 use super::{conditions, machines, members, room};
+use crate::context::confidential::public_replica;
 use crate::context::lookup::{self, qualify};
 use crate::context::{Context, Cost};
 use crate::session::report;
@@ -130,7 +131,7 @@ fn explain_in(context: &Context, state: &State, request: &ExplainRequest) -> Res
             .map(|(replicas, reason)| ReplicaReason { replicas, reason }),
         hint: hint.text,
         remedies: hint.remedies.to_proto(),
-        replicas: replicas.map(Convert::to_proto).collect(),
+        replicas: replicas.map(public_replica).collect(),
         ..ExplainReply::default()
     };
     let service = match target {
@@ -306,7 +307,7 @@ fn explain_drain(state: &State, node: &Node, now: Timestamp) -> ExplainReply {
     ExplainReply {
         object: format!("node {}", node.name),
         summary: format!("{}, {}: {summary}", node.status, node.availability),
-        replicas: replicas.map(Convert::to_proto).collect(),
+        replicas: replicas.map(public_replica).collect(),
         hint: hint.text,
         remedies: hint.remedies.to_proto(),
         moving_volumes: count(false),

@@ -21,7 +21,7 @@ use gantry_raft::Topic;
 use gantry_state::{Key, Op, State, Table, Transaction};
 use tonic::Status;
 
-use crate::context::confidential::{may_reveal, with_public_rollout};
+use crate::context::confidential::{may_reveal, public_replica, with_public_rollout};
 use crate::context::current_call::Call;
 use crate::context::watch_engine::{Follower, Outbox, ResponseStream, Wake, offload, ticks};
 use crate::context::{Context, OpenWatch};
@@ -196,7 +196,7 @@ fn render(call: &Call, state: &State, services: &[&Service]) -> api::Workloads {
         let mut numbers = BTreeSet::from([service.revision]);
         for replica in state.replicas_of(service.id) {
             numbers.insert(replica.revision);
-            message.replicas.push(replica.to_proto());
+            message.replicas.push(public_replica(replica));
             let node = replica.node.and_then(|id| state.node(id));
             message
                 .node_names

@@ -23,6 +23,7 @@ use gantry_state::State;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{RpcResult, respond};
+use crate::context::confidential::public_replica;
 use crate::context::current_call::Call;
 use crate::context::lookup;
 use crate::context::watch_engine::ResponseStream;
@@ -100,7 +101,7 @@ impl Cluster for ClusterService {
         let request = request.into_inner();
         self.read(|state| {
             let found = lookup::replicas(state, &request.namespace, &request.name)?;
-            let replicas = found.into_iter().map(Convert::to_proto).collect();
+            let replicas = found.into_iter().map(public_replica).collect();
             Ok(api::FindReplicasReply { replicas })
         })
         .await

@@ -18,7 +18,7 @@ use gantry_state::{Key, Object, State, Stored, Table};
 use tonic::Status;
 
 use super::namespaces;
-use crate::context::confidential::{may_reveal, visible_service, visible_spec};
+use crate::context::confidential::{may_reveal, public_claim, public_replica, visible_service, visible_spec};
 use crate::context::current_call::Call;
 use crate::context::watch_engine::rewind;
 
@@ -203,6 +203,9 @@ impl View {
         if resource.kind() == Kind::Namespace {
             return namespaces::with_quotas(&self.state, resource, version);
         }
+        if let Some(claim) = public_claim(resource) {
+            return api::Resource::new(&claim, version);
+        }
         let Some(mut concealed) = resource.concealed() else {
             return api::Resource::new(resource, version);
         };
@@ -230,7 +233,7 @@ impl View {
             _ => Default::default(),
         };
         let metadata = api::ObjectMeta::new(&replica.object_meta(&labels), 0);
-        view(metadata, Spec::Replica(replica.to_proto()))
+        view(metadata, Spec::Replica(public_replica(replica)))
     }
 
     fn revision(&self, revision: &RevisionRecord) -> Option<api::Resource> {

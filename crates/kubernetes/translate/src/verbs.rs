@@ -228,6 +228,7 @@ pub fn deletion_response(
 /// # Errors
 /// [`gantry_model::ErrorCode::Exhausted`], naming the limit.
 pub fn check_limits(state: &State, transaction: &mut Transaction) -> Result<(), ApiError> {
+    crate::csi_volumes::quota::check_trash(state, transaction)?;
     QUOTAS.check(state, transaction)
 }
 

@@ -3,6 +3,7 @@
 //! **Invariant:** nothing here deletes a claim that a remaining service mounts. Out of scope: creating claims, which the collector does.
 
 mod admission;
+pub(crate) mod quota;
 pub mod trash;
 
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};

@@ -75,6 +75,15 @@ impl Entry {
         size_at(&self.document, "spec.capacity.storage")
     }
 
+    /// Returns the request of its claim.
+    pub(crate) fn requested_size(&self) -> ByteSize {
+        size_at(&self.note, "size")
+    }
+
+    pub(crate) fn class(&self) -> &str {
+        self.document.text(CLASS)
+    }
+
     /// Returns why it cannot be recovered.
     #[must_use]
     pub fn obstacle(&self, state: &State) -> Option<ApiError> {
@@ -147,7 +156,7 @@ impl Entry {
     /// Creates its claim again, and binds that.
     fn recover(self, write: &mut Write<'_>) -> Result<(), Status> {
         let key = ObjectKey::new(self.namespace(), self.document.text("spec.claimRef.name"));
-        let size = size_at(&self.note, "size").min(self.size());
+        let size = self.requested_size().min(self.size());
         let mut claim = new_claim(write, &key, self.document.text(CLASS), size);
         for path in [LABELS, ANNOTATIONS] {
             for (name, value) in self.note.string_map(path) {

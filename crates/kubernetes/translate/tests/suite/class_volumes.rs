@@ -230,6 +230,24 @@ fn slots_get_claims_within_the_quota_and_keep_them() {
 }
 
 #[test]
+fn no_claim_is_created_while_the_trash_exceeds_the_quota() {
+    let mut cluster = trashed();
+    cluster.apply("ResourceQuota/team", "spec: {hard: {requests.storage: 1Gi}}");
+    deploy(&mut cluster, DATA, "fast", 1).unwrap();
+    cluster.apply("PersistentVolume/second", &DISK.replace("vol-1", "vol-2"));
+    cluster.wait(1);
+    down(&mut cluster);
+    remove(&mut cluster, Removal::Recoverable).unwrap();
+    deploy(&mut cluster, DATA, "fast", 1).unwrap();
+    cluster.wait(1);
+    assert_eq!(cluster.find(CLAIM), None);
+    assert_eq!(count_events(&cluster, "deleted volumes exceed requests.storage"), 1);
+    expire_all(&mut cluster);
+    cluster.wait(1);
+    assert!(cluster.find(CLAIM).is_some());
+}
+
+#[test]
 fn a_deleted_volume_is_recovered_and_then_protected_again() {
     let mut cluster = trashed();
     assert_eq!(disk(&cluster), "Released Retain");

@@ -10,14 +10,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::NodeId;
-use gantry_model::csi::{CsiAttachment, CsiPhase, CsiVolume};
+use gantry_model::csi::{CsiPhase, CsiVolume};
 use gantry_model::object::{Availability, Node, Replica};
 use gantry_model::spec::ServiceSpec;
 use gantry_scheduler::{AttachLimit, CsiDemand, VolumeDemand, satisfies_any};
 use gantry_state::State;
-
-use crate::moves::DrainedVolume;
-use crate::{move_group, volumes};
 
 /// Adds what a replica's CSI volumes require to the demand of its other data.
 pub(crate) fn restrict(state: &State, spec: &ServiceSpec, replica: &Replica, demand: &mut VolumeDemand) {
@@ -78,7 +75,7 @@ pub(crate) fn restrict(state: &State, spec: &ServiceSpec, replica: &Replica, dem
     demand.csi = Some(Box::new(csi));
 }
 
-fn inline_drivers(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+pub(crate) fn inline_drivers(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
     let shared = spec.template.volumes.iter();
     shared.filter_map(|volume| Some(volume.csi.as_ref()?.driver.as_str()))
 }
@@ -198,51 +195,4 @@ fn uses_driver(state: &State, spec: &ServiceSpec) -> bool {
         || spec
             .claimed_volumes(spec.first_slot())
             .any(|claim| state.csi_volume(&claim).is_some())
-}
-
-/// Whether a replica with CSI volumes stays on a drained node for its node-local data.
-pub(crate) fn has_pinned_user(state: &State, node: NodeId) -> bool {
-    let mut users = state.replicas_on(node).filter(|replica| {
-        replica.csi_volumes().next().is_some()
-            || state
-                .effective_spec(replica)
-                .is_some_and(|spec| inline_drivers(&spec).next().is_some())
-    });
-    users.any(|user| volumes::explain(state, user).is_some()) && !move_group::has_leaving_volumes(state, node)
-}
-
-/// Returns the attachments that a drain waits for. Those with users are left out, since it waits for these or leaves them running.
-pub(crate) fn left_to_detach(state: &State, node: NodeId) -> Vec<DrainedVolume> {
-    let is_unused = |attachment: &&CsiAttachment| {
-        state
-            .csi_users(&attachment.volume.id)
-            .all(|user| user.node != Some(node))
-    };
-    state
-        .csi_attachments_on(node)
-        .filter(is_unused)
-        .map(describe_detach)
-        .collect()
-}
-
-fn describe_detach(attachment: &CsiAttachment) -> DrainedVolume {
-    let volume = &attachment.volume;
-    let failure = attachment
-        .failure
-        .as_ref()
-        .map(|failure| format!(": {}: {}", failure.call, failure.message));
-    let action = match attachment.phase {
-        CsiPhase::Attached | CsiPhase::Releasing => "unmount",
-        CsiPhase::Attaching | CsiPhase::Detaching => "detach",
-    };
-    DrainedVolume {
-        key: attachment.key(),
-        reason: format!(
-            "volume {}: waiting for driver {} to {action} it{}",
-            volume.name,
-            volume.id.driver,
-            failure.unwrap_or_default()
-        ),
-        stays: false,
-    }
 }

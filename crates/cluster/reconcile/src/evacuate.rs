@@ -7,7 +7,7 @@ use gantry_state::State;
 
 use crate::budget::Budget;
 use crate::names::display_name;
-use crate::{csi_placement, global, moves, remedies, volumes};
+use crate::{csi_placement, drained_volumes, global, moves, remedies, volumes};
 
 /// A replica that holds resources of the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub fn remaining(state: &State, node: NodeId) -> Vec<RemainingReplica> {
             pinned = Some(("it moves with its volumes".to_string(), Hint::default()));
         }
         if !down && may_be_needed_driver(state, replica) {
-            stays = csi_placement::has_pinned_user(state, node);
+            stays = drained_volumes::has_pinned_user(state, node);
             pinned = Some((
                 "it stops once the node has unmounted its CSI volumes".to_string(),
                 Hint::default(),

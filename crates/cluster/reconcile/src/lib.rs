@@ -42,6 +42,7 @@ mod depends;
 mod desired;
 mod drain;
 mod drain_failure;
+mod drained_volumes;
 mod evacuate;
 mod eviction;
 mod exclusive;

@@ -10,6 +10,7 @@ use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
 use gantry_model::{ByteSize, DurationMs, NodeId};
 use gantry_state::State;
 
+pub use crate::drained_volumes::DrainedVolume;
 pub use crate::move_error::{MoveError, TargetProblem};
 pub use crate::move_group::{MoveGroup, is_evacuating, users, volumes_to_drain};
 use crate::plan::View;
@@ -106,21 +107,10 @@ pub fn describe(state: &State, record: &VolumeMove) -> String {
     }
 }
 
-/// Data that is still on a drained node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DrainedVolume {
-    /// The key of its record.
-    pub key: String,
-    /// Human-readable state, such as `volume shop_data (shop/db): waiting to be moved`.
-    pub reason: String,
-    /// It cannot move, or no node can take it.
-    pub stays: bool,
-}
-
 /// Returns the data that a drain has yet to move off the node, unless it keeps volumes, and the volumes to detach.
 #[must_use]
 pub fn left_to_drain(state: &State, node: NodeId) -> Vec<DrainedVolume> {
-    let attached = crate::csi_placement::left_to_detach(state, node);
+    let attached = crate::drained_volumes::left_to_detach(state, node);
     if !state.node(node).is_some_and(is_evacuating) {
         return attached;
     }

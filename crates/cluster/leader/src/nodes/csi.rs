@@ -28,6 +28,27 @@ const TOPOLOGY_DOMAINS: [&str; 2] = ["topology.kubernetes.io", "failure-domain.b
 /// The part of a reason that is stored. It is added to the node's facts after their size was checked.
 const REASON_BYTES_MAX: usize = 768;
 
+/// Why a reported driver is refused.
+#[derive(Debug, thiserror::Error)]
+enum DriverError {
+    #[error("{0}")]
+    Invalid(validate::Violations),
+    #[error("its node ID has changed from {former} to {id} while volumes are attached; drain the node")]
+    ChangedId { former: String, id: String },
+    #[error("node {node} has the same node ID, {id}; configure another, or remove that node")]
+    DuplicateId { node: String, id: String },
+    #[error("its topology has {key}={value}, but the node has {key}={current}")]
+    ConflictingLabel {
+        key: String,
+        value: String,
+        current: String,
+    },
+    #[error(
+        "its topology has {key}={value}, which only an operator may set; if it is right, run `gantry node update {node} --label-add {key}={value}`"
+    )]
+    ReservedLabel { key: String, value: String, node: String },
+}
+
 /// Replaces the reported drivers of `node` by the accepted ones, and gives it their labels.
 pub(super) fn accept(state: &State, node: &mut Node, transaction: &mut Transaction) {
     let known = state.node(node.id);
@@ -41,7 +62,7 @@ pub(super) fn accept(state: &State, node: &mut Node, transaction: &mut Transacti
                 .and_then(|()| add_labels(state, node, &driver.topology))
         {
             let name = name.escape_debug().to_string();
-            let reason = truncate(&reason, REASON_BYTES_MAX).to_string();
+            let reason = truncate(&reason.to_string(), REASON_BYTES_MAX).to_string();
             let message = format!("refused the CSI driver {name}: {reason}");
             let event = NewEvent::new(ObjectRef::node(&node.name), EventKind::Warning, message);
             transaction.ops.extend(record_once(state, event));
@@ -69,16 +90,17 @@ fn check_driver(
     name: &str,
     driver: &CsiNodeDriver,
     batch: &Transaction,
-) -> Result<(), String> {
-    driver.validate(name).map_err(|violations| violations.to_string())?;
+) -> Result<(), DriverError> {
+    driver.validate(name).map_err(DriverError::Invalid)?;
     if state.csi_driver(name).skips_attach {
         return Ok(());
     }
     let id = driver.node_id.as_str();
     if let Some(former) = attached_ids(state, node, name).find(|former| *former != id) {
-        return Err(format!(
-            "its node ID has changed from {former} to {id} while volumes are attached; drain the node"
-        ));
+        return Err(DriverError::ChangedId {
+            former: former.to_string(),
+            id: id.to_string(),
+        });
     }
     let registering = batch.ops.iter().filter_map(|op| op.object()?.as_node());
     for other in state.nodes().chain(registering).filter(|other| other.id != node.id) {
@@ -87,10 +109,10 @@ fn check_driver(
             None => attached_ids(state, other, name).any(|attached| attached == id),
         };
         if has_id {
-            return Err(format!(
-                "node {} has the same node ID, {id}; configure another, or remove that node",
-                other.name
-            ));
+            return Err(DriverError::DuplicateId {
+                node: other.name.clone(),
+                id: id.to_string(),
+            });
         }
     }
     Ok(())
@@ -105,26 +127,29 @@ fn attached_ids<'a>(state: &'a State, node: &Node, driver: &'a str) -> impl Iter
 }
 
 /// Adds all labels of a topology, or none.
-fn add_labels(state: &State, node: &mut Node, topology: &BTreeMap<String, String>) -> Result<(), String> {
+fn add_labels(state: &State, node: &mut Node, topology: &BTreeMap<String, String>) -> Result<(), DriverError> {
     let mut labels = node.labels.clone();
     for (key, value) in topology {
         match label(node, key) {
             Some(current) if current == value => {}
             Some(current) => {
-                return Err(format!(
-                    "its topology has {key}={value}, but the node has {key}={current}"
-                ));
+                return Err(DriverError::ConflictingLabel {
+                    key: key.clone(),
+                    value: value.clone(),
+                    current: current.clone(),
+                });
             }
             None if is_reserved(state, key) || is_set_by_operator(state, node, key) => {
-                return Err(format!(
-                    "its topology has {key}={value}, which only an operator may set; if it is right, run `gantry node update {} --label-add {key}={value}`",
-                    node.name
-                ));
+                return Err(DriverError::ReservedLabel {
+                    key: key.clone(),
+                    value: value.clone(),
+                    node: node.name.clone(),
+                });
             }
             None => drop(labels.insert(key.clone(), value.clone())),
         }
     }
-    validate::labels(&labels).map_err(|violations| violations.to_string())?;
+    validate::labels(&labels).map_err(DriverError::Invalid)?;
     node.labels = labels;
     Ok(())
 }

@@ -30,6 +30,7 @@ mod node_terms;
 pub mod nodes;
 mod object;
 pub mod pod;
+mod pod_template;
 mod policy;
 pub mod polled_autoscalers;
 mod priority;

@@ -15,6 +15,7 @@ use gantry_state::State;
 use serde_json::{Value, json};
 
 use crate::input::amount;
+use crate::storage::trash::{REQUESTED, is_requested};
 use crate::{DeleteOptions, ObjectKey, Write, document, uid};
 
 pub use admission::admit;
@@ -37,7 +38,7 @@ impl Claim {
     pub fn find(state: &State, volume: &str) -> Option<Self> {
         let settings = state.static_claim(volume)?;
         let document = read_claim(state, volume)?;
-        let is_pending = settings.volume.is_none() && trash::is_requested(&document).is_some();
+        let is_pending = settings.volume.is_none() && is_requested(&document).is_some();
         (settings.csi.is_some() || is_pending).then(|| Self {
             volume: volume.to_string(),
             document,
@@ -111,7 +112,7 @@ pub fn delete(write: &mut Write<'_>, name: &str, removal: Removal) -> Result<(),
     }
     let resource = ResourceType::named(CLAIM);
     let is_recoverable = removal == Removal::Recoverable;
-    claim.document.at_mut("metadata.annotations")[trash::REQUESTED] = is_recoverable.to_string().into();
+    claim.document.at_mut("metadata.annotations")[REQUESTED] = is_recoverable.to_string().into();
     document::put(write, resource, &claim.document).map_err(|status| refusal(name, &status))?;
     if claim.is_deleted() {
         return Ok(());
@@ -122,7 +123,7 @@ pub fn delete(write: &mut Write<'_>, name: &str, removal: Removal) -> Result<(),
 
 /// Returns a claim for a single-node file system that goes to the trash when it is deleted.
 pub(crate) fn new_claim(write: &Write<'_>, key: &ObjectKey, class: &str, size: ByteSize) -> Value {
-    let annotations = json!({(trash::REQUESTED): "true"});
+    let annotations = json!({(REQUESTED): "true"});
     json!({
         "kind": CLAIM, "apiVersion": "v1",
         "metadata": {"name": key.name, "namespace": key.namespace, "uid": uid::generate(write.env), "annotations": annotations},

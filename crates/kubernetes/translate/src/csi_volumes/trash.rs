@@ -11,31 +11,17 @@ use std::cmp::Reverse;
 
 use gantry_auth::Principal;
 use gantry_env::Env;
-use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
+use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_leader::volumes::deletion::users;
 use gantry_model::claim_volumes::{released_key, volume_of};
-use gantry_model::resource::ObjectMeta;
 use gantry_model::volume_copy::COPY_RETENTION;
 use gantry_model::{ApiError, ByteSize, Timestamp};
 use gantry_state::{State, Transaction};
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::{CLAIM, CLASS, REQUEST, new_claim, read_claim, refusal, size_at};
+use super::{CLAIM, CLASS, new_claim, read_claim, refusal, size_at};
+use crate::storage::trash::{ANNOTATIONS, LABELS, NOTE, Note, POLICY, VOLUME};
 use crate::{Handler, ObjectKey, Put, Write, document, storage};
-
-/// The annotation of a claim or a class that decides whether a volume goes to the trash.
-pub(crate) const REQUESTED: &str = "gantry.io/trash";
-
-/// The annotation of a volume in the trash. It has [`Entry::note`] as JSON.
-const NOTE: &str = "gantry.io/deleted-claim";
-
-/// How much of a claim's labels and annotations is kept. Escaped as JSON, it still fits into the 256 KiB of a volume's annotations.
-const METADATA_BYTES_MAX: usize = 16 * 1024;
-
-const LABELS: &str = "metadata.labels";
-const VOLUME: KubeKind = KubeKind::PersistentVolume;
-const ANNOTATIONS: &str = "metadata.annotations";
-const POLICY: &str = "spec.persistentVolumeReclaimPolicy";
 
 /// A volume in the trash.
 #[derive(Debug, Clone)]
@@ -44,17 +30,16 @@ pub struct Entry {
     pub volume: String,
     /// The PersistentVolume.
     document: Value,
-    /// The claim's `uid`, `size` and `metadata`, `deletedAt` in milliseconds, the former `policy`, `wasInUse` and `isOrphaned`.
-    note: Value,
+    note: Note,
 }
 
 impl Entry {
     /// An administrator takes a volume out of the trash by changing its `claimRef`, or by removing the annotation.
     fn of(document: Value) -> Option<Self> {
-        let note: Value = serde_json::from_str(document.at(ANNOTATIONS)[NOTE].as_str()?).ok()?;
+        let note: Note = serde_json::from_str(document.at(ANNOTATIONS)[NOTE].as_str()?).ok()?;
         let claim = document.at("spec.claimRef");
         let volume = volume_of(claim.text("namespace"), claim.text("name"));
-        let is_current = note.at("deletedAt").is_u64() && note.at("uid") == claim.at("uid");
+        let is_current = note.uid == claim.text("uid");
         is_current.then_some(Self { volume, document, note })
     }
 
@@ -77,7 +62,7 @@ impl Entry {
 
     /// Returns the request of its claim.
     pub(crate) fn requested_size(&self) -> ByteSize {
-        size_at(&self.note, "size")
+        ByteSize(self.note.requested_bytes)
     }
 
     pub(crate) fn class(&self) -> &str {
@@ -108,12 +93,12 @@ impl Entry {
 
     /// Returns whether its namespace was deleted.
     pub(crate) fn is_orphaned(&self) -> bool {
-        self.note.is_true("isOrphaned")
+        self.note.is_orphaned
     }
 
     /// Returns whether its claim was deleted while a service declared it. No empty volume then takes its place.
     pub(crate) fn was_in_use(&self) -> bool {
-        self.note.is_true("wasInUse") && !self.is_orphaned()
+        self.note.was_in_use && !self.is_orphaned()
     }
 
     pub(crate) fn explain_wait(&self) -> String {
@@ -126,8 +111,8 @@ impl Entry {
 
     /// Withholds it from a later namespace of the same name.
     pub(crate) fn orphan(mut self, write: &mut Write<'_>) -> Result<(), Status> {
-        self.note.set("isOrphaned", true);
-        self.store(write)
+        self.note.is_orphaned = true;
+        self.note.store(write, self.document)
     }
 
     /// Leaves it to its reclaim policy.
@@ -136,17 +121,11 @@ impl Entry {
     }
 
     fn deleted_at(&self) -> Timestamp {
-        Timestamp(self.note.at("deletedAt").as_u64().unwrap_or(0))
-    }
-
-    fn store(mut self, write: &mut Write<'_>) -> Result<(), Status> {
-        self.document.set(POLICY, "Retain");
-        self.document.at_mut(ANNOTATIONS)[NOTE] = self.note.to_string().into();
-        document::put(write, ResourceType::named(VOLUME), &self.document)
+        self.note.deleted_at
     }
 
     fn into_original(mut self) -> Value {
-        self.document.set(POLICY, self.note.text("policy"));
+        self.document.set(POLICY, self.note.policy.as_str());
         if let Some(annotations) = self.document.at_mut(ANNOTATIONS).as_object_mut() {
             annotations.retain(|key, _| key != NOTE);
         }
@@ -159,7 +138,7 @@ impl Entry {
         let size = self.requested_size().min(self.size());
         let mut claim = new_claim(write, &key, self.document.text(CLASS), size);
         for path in [LABELS, ANNOTATIONS] {
-            for (name, value) in self.note.string_map(path) {
+            for (name, value) in self.note.claim.string_map(path) {
                 claim.at_mut(path)[name.as_str()] = value.into();
             }
         }
@@ -200,68 +179,6 @@ pub(super) fn find(state: &State, name: &str) -> Result<Entry, ApiError> {
         ApiError::not_found(format!("volume {name}"), "has no deleted copy")
             .hint("`gantry volume ls --deleted` lists the copies that can be recovered")
     })
-}
-
-/// Returns what the annotation of a claim or a class says. Only `false` gives the data up.
-pub(super) fn is_requested(object: &Value) -> Option<bool> {
-    object.at(ANNOTATIONS)[REQUESTED].as_str().map(|value| value != "false")
-}
-
-/// Moves the volume of a claim that this write has removed to the trash, if that is requested. So it does by default for a
-/// claim from before a restore, which may have lost a change of the policy to `Retain`.
-pub(crate) fn keep(write: &mut Write<'_>, claim: &Value, metadata: &ObjectMeta) -> Result<(), Status> {
-    let state = write.state();
-    let document = document::read(state, VOLUME, "", claim.text("spec.volumeName")).unwrap_or_default();
-    let class = document::read(state, KubeKind::StorageClass, "", claim.text(CLASS)).unwrap_or_default();
-    let is_bound = document.has("spec.csi") && document.at("spec.claimRef.uid") == claim.at("metadata.uid");
-    if !is_bound {
-        return Ok(());
-    }
-    let volume = volume_of(claim.text("metadata.namespace"), claim.text("metadata.name"));
-    let requested_at = metadata.deleted_at;
-    let is_restored =
-        |at: &Timestamp| !claim.has(storage::REPLICA) && state.recovery().is_some_and(|recovery| *at <= recovery.at);
-    // A service from after the request, as after `down --volumes` and `up`, expects an empty volume.
-    let was_in_use = users(state, &volume)
-        .iter()
-        .any(|user| !user.spec.class_volumes().is_empty() && requested_at.is_none_or(|at| user.created_at <= at));
-    if !is_requested(claim)
-        .or_else(|| is_requested(&class))
-        .unwrap_or_else(|| was_in_use || is_restored(&metadata.created_at))
-    {
-        return Ok(());
-    }
-    // A restored deletion has already been carried out once, and may have been undone, so it must not expire.
-    let deleted_at = requested_at.filter(is_restored).unwrap_or_else(|| write.env.now());
-    let note = json!({
-        "uid": claim.at("metadata.uid"), "size": claim.at(REQUEST), "deletedAt": deleted_at.0,
-        "policy": document.at(POLICY), "wasInUse": was_in_use, "metadata": kept_metadata(claim),
-    });
-    Entry { volume, document, note }.store(write)
-}
-
-/// Returns the labels and annotations that a recovered claim gets. Its settings take precedence, and those of its binding are left out.
-fn kept_metadata(claim: &Value) -> Value {
-    let mut entries = Vec::new();
-    for path in [LABELS, ANNOTATIONS] {
-        entries.extend(
-            claim
-                .string_map(path)
-                .into_iter()
-                .map(|(key, value)| (path, key, value)),
-        );
-    }
-    entries.sort_by_key(|(_, key, _)| !key.starts_with("gantry.io/"));
-    let mut kept = json!({});
-    let mut free_bytes = METADATA_BYTES_MAX;
-    for (path, key, value) in entries {
-        let is_of_binding = key.starts_with("pv.kubernetes.io/") || key.starts_with("volume.kubernetes.io/");
-        if !is_of_binding && let Some(rest) = free_bytes.checked_sub(key.len() + value.len()) {
-            free_bytes = rest;
-            kept.at_mut(path)[key.as_str()] = value.into();
-        }
-    }
-    kept.remove_at("metadata").unwrap_or_default()
 }
 
 /// Recovers a volume, given its name or its [`Entry::copy`]. After an error, the write must be discarded.

@@ -16,6 +16,7 @@ mod reclaim;
 pub(crate) mod resize;
 mod settings;
 pub(crate) mod stateful_sets;
+pub(crate) mod trash;
 mod volumes;
 
 use gantry_kube_objects::defaults::STORAGE_CLASS;

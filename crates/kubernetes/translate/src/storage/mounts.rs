@@ -157,7 +157,7 @@ pub(crate) fn mark_file_shares(state: &State, stored: Option<&ServiceSpec>, spec
     let attached = attached_volumes(state, stored, spec);
     if attached != spec.placement.attached_volumes {
         spec.placement.attached_volumes = attached;
-        crate::workloads::update_lease(spec);
+        crate::pod_template::update_lease(spec);
     }
 }
 

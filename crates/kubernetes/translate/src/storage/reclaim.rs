@@ -14,8 +14,8 @@ use gantry_state::{Key, Object as Record, Op, State};
 use serde_json::{Value, json};
 
 use super::policies::size_of_claim;
+use super::trash;
 use super::{CLASS, class_of, records};
-use crate::csi_volumes::trash;
 use crate::input::amount;
 use crate::{ObjectKey, Write, document, uid};
 

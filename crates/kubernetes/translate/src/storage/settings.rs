@@ -11,7 +11,7 @@ use gantry_model::validate::{Segment, Violation};
 use gantry_model::{ByteSize, DurationMs, Name, NameError, UnitError};
 use serde_json::Value;
 
-use crate::csi_volumes::trash;
+use super::trash;
 
 const PREFIX: &str = "gantry.io/";
 

@@ -36,7 +36,6 @@ use crate::{Entry, ObjectKey, Write, document, uid};
 pub use crate::appearance::{object_of, service_of};
 pub(crate) use objects::Workloads;
 pub(crate) use revisions::{CONTROLLER_REVISIONS, REPLICA_SETS, expired_revisions};
-pub(crate) use spec::update_lease;
 pub(crate) use template::{is_mutated, of_pods as pod_template};
 
 /// Whether the service has outlived its object, which was deleted with the policy `Orphan`.

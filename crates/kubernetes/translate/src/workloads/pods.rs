@@ -24,10 +24,10 @@ use gantry_reconcile::outlives_service;
 use gantry_state::{Change, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
 
-use super::spec::wants_lease;
 use super::template::set_entry;
 use super::{entry, identity, is_orphan, name_and_uid, pod_status, put_document, service, service_of, services, views};
 use crate::handler::{Encoder, Renderer};
+use crate::pod_template::wants_lease;
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, uid};
 
 pub use binding::bind;

@@ -14,6 +14,7 @@ use gantry_state::State;
 use serde_json::{Value, json};
 
 use super::{injection, template};
+use crate::pod_template::wants_lease;
 use crate::{Write, pod};
 
 /// A workload and the service that it is about to get.
@@ -221,27 +222,6 @@ impl Workload<'_> {
         set_window(KubeKind::Pod, settings, &mut spec);
         Ok(spec)
     }
-}
-
-/// Whether the pods of a template tolerate an unreachable node for no time.
-pub(super) fn wants_lease(template: &Value) -> bool {
-    let mut tolerations = template.items("spec.tolerations").iter();
-    tolerations.any(|toleration| {
-        toleration.text("key") == "node.kubernetes.io/unreachable" && toleration.integer("tolerationSeconds") == Some(0)
-    })
-}
-
-/// Gives interchangeable pods the lease that they ask for while they have an attached volume. Otherwise they are replaced without one.
-pub(crate) fn update_lease(spec: &mut ServiceSpec) {
-    if spec.behavior.unique_slots || !matches!(spec.mode, Mode::Replicated { .. }) {
-        return;
-    }
-    let is_leased =
-        !spec.placement.attached_volumes.is_empty() && template::of_pods(spec).is_some_and(|pods| wants_lease(&pods));
-    spec.stateful = is_leased.then_some(Stateful {
-        start: StartOrder::Parallel,
-        exclusive: true,
-    });
 }
 
 /// Returns `current` with the images of `new`, if it has a pod template.

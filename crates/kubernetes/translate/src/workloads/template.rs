@@ -13,6 +13,9 @@ use gantry_model::spec::ServiceSpec;
 use gantry_state::State;
 use serde_json::Value;
 
+use crate::pod_template::MUTATED;
+pub(crate) use crate::pod_template::of_pods;
+
 /// The annotation with the revision of a Deployment or ReplicaSet.
 pub(super) const ANNOTATION_REVISION: &str = "deployment.kubernetes.io/revision";
 
@@ -32,9 +35,6 @@ pub(super) const LABEL_CURRENT: &str = "gantry.kubernetes.current-revision";
 
 /// The label of a spec that is no longer part of the history. Ended replicas may still refer to it.
 pub(super) const LABEL_DELETED: &str = "gantry.kubernetes.revision-deleted";
-
-/// The first field of a source whose template mutating webhooks have changed. It holds the changed template.
-const MUTATED: &str = "mutated";
 
 /// Maximum size in bytes of the annotations that a revision retains. Of larger ones, it retains only the change cause.
 const ANNOTATIONS_BYTES_MAX: usize = 16 << 10;
@@ -75,12 +75,6 @@ pub(super) fn of_spec(spec: &ServiceSpec) -> Option<Value> {
     let mut template: Value = serde_json::from_str(&spec.source).ok()?;
     template.remove_at(MUTATED);
     template.is_object().then_some(template)
-}
-
-/// Like [`of_spec`], with the changes of mutating webhooks: the template that the pods have.
-pub(crate) fn of_pods(spec: &ServiceSpec) -> Option<Value> {
-    let mut template: Value = serde_json::from_str(&spec.source).ok()?;
-    template.remove_at(MUTATED).or(Some(template)).filter(Value::is_object)
 }
 
 /// Returns whether mutating webhooks have changed the template of a spec.

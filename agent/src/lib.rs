@@ -19,6 +19,7 @@
 mod config;
 mod container;
 mod csi;
+mod csi_tasks;
 mod data_dir;
 mod drivers;
 mod engine;
@@ -27,6 +28,7 @@ mod host;
 mod kubelet_dirs;
 mod limits;
 mod metrics;
+mod mount_table;
 mod moves;
 mod network;
 mod node;
@@ -102,9 +104,10 @@ pub use gantry_ingress::process::run as serve_ingress;
 pub use gantry_worker::enable as enable_workers;
 pub use host::confinement::{confine_dns, confine_dns_broker, confine_ingress};
 pub use host::worker::run_worker;
+pub use mount_table::mounts_below;
 pub use moves::repository_process::job::run as run_repository_process;
 pub use moves::repository_process::protocol::JOB as REPOSITORY_JOB;
-pub use offline::{halt, mounts_below, run_dir_owner, set_servers};
+pub use offline::{halt, run_dir_owner, set_servers};
 pub use session::membership::is_rejected;
 
 /// Runs the agent until `stop` is cancelled. Containers keep running afterwards, unless systemd is shutting the machine down.
@@ -285,7 +288,7 @@ impl Agent {
         });
         // The first session may allocate the node's subnet.
         scans::scan_routes(&shared).await;
-        csi::restore(&shared, &config.data_dir).await?;
+        csi_tasks::restore(&shared, &config.data_dir).await?;
         moves::restore(&shared, &config.data_dir).await?;
         let mut pressure = pressure::Monitor::new(&config, Arc::clone(&shared), containers.clone());
         pressure.check().await;
@@ -392,7 +395,7 @@ impl Agent {
         tasks.running.spawn_boxed(supervisor.run());
         tasks.running.spawn_boxed(self.service.moves.clone().run());
         tasks.spawn(datapath.with_host_ports(host_ports).run());
-        tasks.spawn_until_cancelled(csi::run(Arc::clone(&shared), member.servers.clone()));
+        tasks.spawn_until_cancelled(csi_tasks::run(Arc::clone(&shared), member.servers.clone()));
         self.spawn_membership(&mut tasks, &session);
         self.spawn_monitors(&mut tasks);
         self.spawn_services(&mut tasks, listener, &session);

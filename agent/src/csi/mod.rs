@@ -1,22 +1,21 @@
 //! The node's half of the Container Storage Interface. See `docs/design/csi.md`.
 //!
 //! A replica requests a [`Publication`] of each of its volumes. `volume` decides which calls that takes, and one task per volume makes
-//! them (`calls`), to the drivers that `registration` has found. When the replica has ended, the same task undoes them.
+//! them (`csi_tasks`), to the registered drivers. When the replica has ended, the same task undoes them.
 //!
 //! **Invariant:** a stage or publish is in the `journal` before it is made, and undoing it needs neither a server nor the replica.
 //! **Invariant:** the state is never locked during I/O, so a driver that hangs blocks only the volume of that call.
 
-mod calls;
-mod journal;
-mod paths;
-mod plugin;
+pub(crate) mod journal;
+pub(crate) mod paths;
+pub(crate) mod plugin;
 mod publication;
-mod registration;
-mod state;
+pub(crate) mod recovery;
+pub(crate) mod state;
 pub(crate) mod stats;
 #[cfg(test)]
 mod tests;
-mod volume;
+pub(crate) mod volume;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,14 +24,9 @@ use std::time::Duration;
 use gantry_lifecycle::Failure;
 use gantry_model::ReplicaId;
 use gantry_model::csi::{CsiAssignment, CsiVolumeId};
-use gantry_rpc::ServerPool;
-use gantry_rpc::task::JoinSetExt;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 
 use crate::host::blocking;
-use crate::node::context::Shared;
-pub(crate) use journal::restore;
 pub(crate) use publication::Publication;
 use state::State;
 
@@ -45,7 +39,7 @@ const OPEN_WAIT: Duration = Duration::from_secs(30);
 /// The CSI drivers and volumes of the node.
 #[derive(Clone, Default)]
 pub struct CsiVolumes {
-    state: watch::Sender<State>,
+    pub(crate) state: watch::Sender<State>,
 }
 
 /// A volume that stays published until this is dropped.
@@ -129,7 +123,7 @@ impl CsiVolumes {
     async fn verify(&self, publication: &Publication) {
         let is_published = self.state.borrow().is_published(publication);
         let checked = publication.clone();
-        if is_published && !blocking(move || paths::is_mounted(&checked)).await {
+        if is_published && !blocking(move || checked.is_mounted()).await {
             self.update(&publication.volume.id, |volume| volume.lose_mount(&publication.target));
         }
     }
@@ -144,12 +138,12 @@ impl CsiVolumes {
         }
     }
 
-    async fn until(&self, condition: impl FnMut(&State) -> bool) {
+    pub(crate) async fn until(&self, condition: impl FnMut(&State) -> bool) {
         let mut changes = self.state.subscribe();
         drop(changes.wait_for(condition).await);
     }
 
-    fn update(&self, id: &CsiVolumeId, change: impl FnOnce(&mut volume::Volume)) {
+    pub(crate) fn update(&self, id: &CsiVolumeId, change: impl FnOnce(&mut volume::Volume)) {
         self.state
             .send_if_modified(|state| state.volumes.get_mut(id).map(change).is_some());
     }
@@ -166,38 +160,4 @@ impl Drop for OpenVolume {
     fn drop(&mut self) {
         self.volumes.update(&self.id, |volume| volume.close(&self.path));
     }
-}
-
-/// Registers drivers, runs a task for each volume, and keeps the node's report up to date. Returns only if a task has crashed.
-pub(crate) async fn run(shared: Arc<Shared>, servers: ServerPool) {
-    let mut changes = shared.csi.state.subscribe();
-    let mut tasks: JoinSet<()> = JoinSet::new();
-    tasks.spawn_boxed(registration::run(Arc::clone(&shared)));
-    loop {
-        shared.csi.state.send_if_modified(|state| {
-            for (id, volume) in &mut state.volumes {
-                if !std::mem::replace(&mut volume.has_task, true) {
-                    tasks.spawn_boxed(calls::run(Arc::clone(&shared), servers.clone(), id.clone()));
-                }
-            }
-            false
-        });
-        report(&shared);
-        tokio::select! {
-            _ = changes.changed() => {}
-            Some(ended) = tasks.join_next() => {
-                if let Err(error) = ended {
-                    tracing::error!(%error, "a task for CSI volumes crashed");
-                    return;
-                }
-            }
-        }
-    }
-}
-
-fn report(shared: &Shared) {
-    let report = shared.csi.state.borrow().report();
-    shared
-        .dynamic_info
-        .send_if_modified(|info| std::mem::replace(&mut info.csi, report) != info.csi);
 }

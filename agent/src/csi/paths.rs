@@ -10,23 +10,22 @@ use std::path::{Path, PathBuf};
 use gantry_model::csi::CsiVolume;
 use sha2::{Digest, Sha256};
 
-use super::Publication;
 use crate::kubelet_dirs::create_dir;
-use crate::offline::mounts_below;
+use crate::mount_table::mounts_below;
 
 const PLUGIN_DIR: &str = "plugins/kubernetes.io/csi";
 
-pub(super) fn digest(text: &str) -> String {
+pub(crate) fn digest(text: &str) -> String {
     let mut digits = [0; 64];
     let encoded = base16ct::lower::encode_str(&Sha256::digest(text.as_bytes()), &mut digits);
     encoded.expect("a SHA-256 digest has 32 bytes").to_string()
 }
 
-pub(super) fn is_file_name(name: &str) -> bool {
+pub(crate) fn is_file_name(name: &str) -> bool {
     !matches!(name, "" | "." | "..") && !name.contains(['/', '\0'])
 }
 
-pub(super) fn staging(root: &Path, volume: &CsiVolume) -> PathBuf {
+pub(crate) fn staging(root: &Path, volume: &CsiVolume) -> PathBuf {
     root.join(match volume.is_block {
         true => format!("{PLUGIN_DIR}/volumeDevices/staging/{}", volume.name),
         false => format!(
@@ -37,7 +36,7 @@ pub(super) fn staging(root: &Path, volume: &CsiVolume) -> PathBuf {
     })
 }
 
-pub(super) fn target(root: &Path, pod_uid: &str, volume: &CsiVolume) -> PathBuf {
+pub(crate) fn target(root: &Path, pod_uid: &str, volume: &CsiVolume) -> PathBuf {
     root.join(match volume.is_block {
         true => format!("{PLUGIN_DIR}/volumeDevices/publish/{}/{pod_uid}", volume.name),
         false => format!("pods/{pod_uid}/volumes/kubernetes.io~csi/{}/mount", volume.name),
@@ -45,9 +44,8 @@ pub(super) fn target(root: &Path, pod_uid: &str, volume: &CsiVolume) -> PathBuf 
 }
 
 /// Returns whether the target is a mount point, or the device of a block volume. Blocks.
-pub(super) fn is_mounted(publication: &Publication) -> bool {
-    let target = &publication.target;
-    if publication.volume.is_block {
+pub(crate) fn is_mounted(target: &Path, volume: &CsiVolume) -> bool {
+    if volume.is_block {
         return fs::metadata(target).is_ok_and(|found| found.file_type().is_block_device());
     }
     let points = target.parent().and_then(|parent| mounts_below(parent).ok());
@@ -72,7 +70,7 @@ fn has_mounts(path: &Path) -> bool {
 
 /// Replaces a mount point that is empty and no longer mounted here. The kernel then drops the mounts on it in other namespaces
 /// (`mount_namespaces(7)`), such as that of a container with the host's `/`, which keep the device busy. Blocks.
-pub(super) fn drop_copied_mounts(path: &Path) {
+pub(crate) fn drop_copied_mounts(path: &Path) {
     if fs::remove_dir(path).is_ok() {
         // A driver may conclude from a missing directory that nothing is left to do.
         drop(create_dir(path));
@@ -80,7 +78,7 @@ pub(super) fn drop_copied_mounts(path: &Path) {
 }
 
 /// Removes a target or a staging path, and the empty directories of its volume and pod. Fails if it is still mounted. Blocks.
-pub(super) fn remove(root: &Path, path: &Path) -> io::Result<()> {
+pub(crate) fn remove(root: &Path, path: &Path) -> io::Result<()> {
     let removed = match fs::remove_dir(path) {
         Err(error) if error.kind() == ErrorKind::NotADirectory => fs::remove_file(path),
         other => other,

@@ -12,11 +12,11 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
 /// The kubelet's deadline for a call.
-pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The capabilities of a node service, with their numbers in the specification.
 #[derive(Clone, Copy)]
-pub(super) enum Capability {
+pub(crate) enum Capability {
     Stage = 1,
     Stats = 2,
     Expand = 3,
@@ -36,26 +36,26 @@ enum AccessMode {
 /// What a driver has answered when it registered.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Plugin {
-    pub(super) name: String,
+pub(crate) struct Plugin {
+    pub(crate) name: String,
     /// The socket of its node service.
-    pub(super) endpoint: PathBuf,
-    pub(super) info: CsiNodeDriver,
-    pub(super) capabilities: BTreeSet<i32>,
+    pub(crate) endpoint: PathBuf,
+    pub(crate) info: CsiNodeDriver,
+    pub(crate) capabilities: BTreeSet<i32>,
 }
 
 impl Plugin {
-    pub(super) fn has(&self, capability: Capability) -> bool {
+    pub(crate) fn has(&self, capability: Capability) -> bool {
         self.capabilities.contains(&(capability as i32))
     }
 
     /// Connects for one call, so that a restart of the driver leaves nothing stale.
-    pub(super) async fn client(&self) -> Result<NodeClient<Channel>, Status> {
+    pub(crate) async fn client(&self) -> Result<NodeClient<Channel>, Status> {
         connect(&self.endpoint).await.map(NodeClient::new)
     }
 
     /// Describes to the driver how a volume is used.
-    pub(super) fn volume_capability(&self, volume: &CsiVolume, fs_group: Option<u32>) -> VolumeCapability {
+    pub(crate) fn volume_capability(&self, volume: &CsiVolume, fs_group: Option<u32>) -> VolumeCapability {
         let mode = match (volume.access_mode, self.has(Capability::SingleNodeModes)) {
             (CsiAccessMode::SingleNode | CsiAccessMode::SingleReplica, false) => AccessMode::SingleNodeWriter,
             (CsiAccessMode::SingleNode, true) => AccessMode::SingleNodeMultiWriter,
@@ -76,7 +76,7 @@ impl Plugin {
     }
 }
 
-pub(super) async fn connect(socket: &Path) -> Result<Channel, Status> {
+pub(crate) async fn connect(socket: &Path) -> Result<Channel, Status> {
     let socket = socket.display().to_string();
     let unreachable = |_: tonic::transport::Error| {
         Status::unavailable(format!(
@@ -88,13 +88,13 @@ pub(super) async fn connect(socket: &Path) -> Result<Channel, Status> {
 }
 
 /// Returns a request that carries its deadline to the driver.
-pub(super) fn request<T>(message: T) -> Request<T> {
+pub(crate) fn request<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(CALL_TIMEOUT);
     request
 }
 
-pub(super) async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+pub(crate) async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     let outcome = tokio::time::timeout(limit, call).await;
     outcome.unwrap_or_else(|_| {
         Err(Status::deadline_exceeded(format!(
@@ -104,6 +104,6 @@ pub(super) async fn within<T>(limit: Duration, call: impl Future<Output = Result
     })
 }
 
-pub(super) fn describe(status: &Status) -> String {
+pub(crate) fn describe(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }

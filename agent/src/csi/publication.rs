@@ -23,12 +23,12 @@ pub(crate) struct Publication {
     /// Where the driver mounts it.
     pub(crate) target: PathBuf,
     pub(crate) is_read_only: bool,
-    pub(super) is_inline: bool,
+    pub(crate) is_inline: bool,
     /// `None` for the agent.
-    pub(super) replica: Option<ReplicaId>,
-    pub(super) fs_group: Option<u32>,
+    pub(crate) replica: Option<ReplicaId>,
+    pub(crate) fs_group: Option<u32>,
     /// By key, without [`RESERVED_PREFIX`].
-    pub(super) pod_info: BTreeMap<String, String>,
+    pub(crate) pod_info: BTreeMap<String, String>,
 }
 
 impl Publication {
@@ -66,8 +66,13 @@ impl Publication {
         })
     }
 
+    /// Returns whether its target is mounted. Blocks.
+    pub(crate) fn is_mounted(&self) -> bool {
+        paths::is_mounted(&self.target, &self.volume)
+    }
+
     /// Its target looks like that of a pod, because a driver's container may share no other directory with the node.
-    pub(super) fn of_agent(root: &Path, volume: &CsiVolume) -> Self {
+    pub(crate) fn of_agent(root: &Path, volume: &CsiVolume) -> Self {
         let pod = format!("gantry-{}", paths::digest(&volume.id.to_string()));
         Self {
             target: paths::target(root, &pod, volume),
@@ -98,7 +103,7 @@ impl Publication {
     }
 
     /// Checks the names that become parts of paths.
-    pub(super) fn check_names(&self) -> Result<(), Failure> {
+    pub(crate) fn check_names(&self) -> Result<(), Failure> {
         if paths::is_file_name(&self.volume.name) && paths::is_file_name(&self.volume.id.driver) {
             return Ok(());
         }
@@ -106,7 +111,7 @@ impl Publication {
     }
 
     /// Checks that no other volume of the pod has the same target. Its driver would write or delete through this one's mount.
-    pub(super) fn check_target(&self, all: &[Self]) -> Result<(), Failure> {
+    pub(crate) fn check_target(&self, all: &[Self]) -> Result<(), Failure> {
         if all
             .iter()
             .any(|other| other.target == self.target && other.volume.id != self.volume.id)
@@ -117,7 +122,7 @@ impl Publication {
     }
 
     /// Returns the volume context. `tokens` is empty if the driver gets none.
-    pub(super) fn context(&self, settings: &CsiDriver, tokens: String) -> BTreeMap<String, String> {
+    pub(crate) fn context(&self, settings: &CsiDriver, tokens: String) -> BTreeMap<String, String> {
         let mut context = self.volume.attributes.clone();
         // The author of a pod could otherwise pose as another account. Provisioners use the prefix in PersistentVolumes.
         context.retain(|key, _| !(self.is_inline && key.to_lowercase().starts_with(RESERVED_PREFIX)));

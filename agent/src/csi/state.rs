@@ -19,24 +19,24 @@ use super::volume::{Grant, Step, Volume};
 use super::{Publication, paths};
 
 #[derive(Default)]
-pub(super) struct State {
+pub(crate) struct State {
     /// The kubelet's directory.
-    pub(super) root: PathBuf,
+    pub(crate) root: PathBuf,
     /// Why that is not where drivers expect it.
-    pub(super) dirs_refusal: Option<String>,
-    pub(super) journal_dir: PathBuf,
+    pub(crate) dirs_refusal: Option<String>,
+    pub(crate) journal_dir: PathBuf,
     /// The file names of the records that cannot be read. Their volumes may be mounted.
-    pub(super) damaged: BTreeSet<String>,
-    pub(super) assignment: Arc<CsiAssignment>,
+    pub(crate) damaged: BTreeSet<String>,
+    pub(crate) assignment: Arc<CsiAssignment>,
     /// Whether the assignment is from the current session.
-    pub(super) is_current: bool,
+    pub(crate) is_current: bool,
     /// By registration socket.
-    pub(super) plugins: BTreeMap<PathBuf, Plugin>,
-    pub(super) volumes: BTreeMap<CsiVolumeId, Volume>,
+    pub(crate) plugins: BTreeMap<PathBuf, Plugin>,
+    pub(crate) volumes: BTreeMap<CsiVolumeId, Volume>,
 }
 
 /// What the task of a volume does next.
-pub(super) enum Next {
+pub(crate) enum Next {
     Call(Box<Call>),
     /// It waits for a change, or until this time.
     Wait(Option<Timestamp>),
@@ -44,23 +44,23 @@ pub(super) enum Next {
 }
 
 /// A step that has begun, with its arguments.
-pub(super) struct Call {
-    pub(super) step: Step,
-    pub(super) record: Record,
-    pub(super) plugin: Option<Plugin>,
-    pub(super) settings: CsiDriver,
-    pub(super) attachment: Option<CsiAttachment>,
+pub(crate) struct Call {
+    pub(crate) step: Step,
+    pub(crate) record: Record,
+    pub(crate) plugin: Option<Plugin>,
+    pub(crate) settings: CsiDriver,
+    pub(crate) attachment: Option<CsiAttachment>,
     /// The one that the step is for. An unstage needs none.
-    pub(super) publication: Publication,
+    pub(crate) publication: Publication,
 }
 
 impl State {
-    pub(super) fn plugin(&self, driver: &str) -> Option<&Plugin> {
+    pub(crate) fn plugin(&self, driver: &str) -> Option<&Plugin> {
         self.plugins.values().find(|plugin| plugin.name == driver)
     }
 
     /// Replaces an earlier registration of the driver, and repeats its failed calls at once.
-    pub(super) fn register(&mut self, socket: PathBuf, plugin: Plugin) {
+    pub(crate) fn register(&mut self, socket: PathBuf, plugin: Plugin) {
         for (_, volume) in self.volumes.iter_mut().filter(|(id, _)| id.driver == plugin.name) {
             volume.retries.clear();
         }
@@ -68,7 +68,7 @@ impl State {
         self.plugins.insert(socket, plugin);
     }
 
-    pub(super) fn request(&mut self, publication: &Publication) {
+    pub(crate) fn request(&mut self, publication: &Publication) {
         let volume = self.volumes.entry(publication.volume.id.clone()).or_default();
         volume.record.id.clone_from(&publication.volume.id);
         // An earlier replica of the same pod keeps the target until it has ended.
@@ -79,7 +79,7 @@ impl State {
     }
 
     /// Returns whether the replica had requested a volume.
-    pub(super) fn release(&mut self, replica: ReplicaId) -> bool {
+    pub(crate) fn release(&mut self, replica: ReplicaId) -> bool {
         let mut is_changed = false;
         for volume in self.volumes.values_mut() {
             let before = volume.requested.len();
@@ -92,7 +92,7 @@ impl State {
     }
 
     /// Begins a use by the agent, which [`Volume::close`] ends.
-    pub(super) fn open(&mut self, claim: &str) -> Result<Option<Publication>, Failure> {
+    pub(crate) fn open(&mut self, claim: &str) -> Result<Option<Publication>, Failure> {
         let mut attachments = self.assignment.attachments.iter();
         let Some(attachment) = attachments.find(|attachment| attachment.volume.claim == claim) else {
             return Ok(None);
@@ -137,7 +137,7 @@ impl State {
     }
 
     /// Begins the next step of a volume, or forgets a volume of which nothing is left. Also returns whether that has changed anything.
-    pub(super) fn advance(&mut self, id: &CsiVolumeId, now: Timestamp) -> (Next, bool) {
+    pub(crate) fn advance(&mut self, id: &CsiVolumeId, now: Timestamp) -> (Next, bool) {
         let Some((id, mut volume)) = self.volumes.remove_entry(id) else {
             return (Next::Exit, false);
         };
@@ -190,7 +190,7 @@ impl State {
         }
     }
 
-    pub(super) fn is_published(&self, publication: &Publication) -> bool {
+    pub(crate) fn is_published(&self, publication: &Publication) -> bool {
         let mut mounted = self
             .volumes
             .get(&publication.volume.id)
@@ -200,7 +200,7 @@ impl State {
     }
 
     /// Returns why a requested volume is not published.
-    pub(super) fn obstacle(&self, publication: &Publication) -> String {
+    pub(crate) fn obstacle(&self, publication: &Publication) -> String {
         let id = &publication.volume.id;
         let grant = self.grant(id);
         let Some(volume) = self.volumes.get(id).filter(|_| grant.allows(publication)) else {
@@ -250,7 +250,7 @@ impl State {
         reason.to_string()
     }
 
-    pub(super) fn group_to_apply(&self, publication: &Publication) -> Option<u32> {
+    pub(crate) fn group_to_apply(&self, publication: &Publication) -> Option<u32> {
         let volume = &publication.volume;
         let settings = self.assignment.drivers.get(&volume.id.driver);
         // While a driver is away, only containers restart whose volumes have their group.
@@ -271,7 +271,7 @@ impl State {
             .filter(|_| applies && !is_delegated && !publication.is_read_only)
     }
 
-    pub(super) fn report(&self) -> CsiReport {
+    pub(crate) fn report(&self) -> CsiReport {
         let mut report = CsiReport::default();
         for plugin in self.plugins.values() {
             report.drivers.insert(plugin.name.clone(), plugin.info.clone());

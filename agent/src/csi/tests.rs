@@ -10,8 +10,8 @@ use nix::mount::{MsFlags, mount, umount};
 
 use super::plugin::{Capability, Plugin};
 use super::state::{Next, State};
-use super::volume::Step;
-use super::{Publication, journal, paths};
+use super::volume::{Step, StepError};
+use super::{Publication, journal, paths, recovery};
 
 const DRIVER: &str = "disk.example.com";
 const CLAIM: &str = "shop_PVC.data";
@@ -110,7 +110,7 @@ impl Node {
         self.state
             .volumes
             .get_mut(&volume().id)?
-            .finish(outcome.map_err(str::to_string), self.now);
+            .finish(outcome.map_err(|message| StepError(message.to_string())), self.now);
         Some(call.step.method())
     }
 
@@ -273,7 +273,7 @@ fn the_next_agent_repeats_or_undoes_the_calls_in_the_journal() {
         .save(dir.path())
         .unwrap();
     for (exists, expected) in [(true, [STAGE, PUBLISH]), (false, [UNPUBLISH, UNSTAGE])] {
-        let state = journal::load(dir.path(), |_| exists).unwrap();
+        let state = recovery::load(dir.path(), |_| exists).unwrap();
         assert_eq!(state.report().volumes.len(), 1);
         assert!(
             !state.is_published(&publication(1)),
@@ -344,10 +344,10 @@ fn a_target_of_an_earlier_boot_is_not_used_although_it_looks_published() {
     assert_eq!(node.calls(), [STAGE, PUBLISH]);
     let mut record = node.state.volumes[&volume().id].record.clone();
     record.save(dir.path()).unwrap();
-    assert!(journal::load(dir.path(), |_| true).unwrap().is_published(&lasting));
+    assert!(recovery::load(dir.path(), |_| true).unwrap().is_published(&lasting));
     record.boot = Some("earlier".to_string());
     journal::save(dir.path(), &journal::file_name(&record.id), &record).unwrap();
-    assert!(!journal::load(dir.path(), |_| true).unwrap().is_published(&lasting));
+    assert!(!recovery::load(dir.path(), |_| true).unwrap().is_published(&lasting));
 }
 
 #[test]

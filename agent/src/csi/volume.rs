@@ -23,8 +23,8 @@ use super::Publication;
 use super::journal::Record;
 
 /// The delay after a failed call, which doubles up to the maximum.
-pub(super) const RETRY_DELAY_MIN: DurationMs = DurationMs(250);
-pub(super) const RETRY_DELAY_MAX: DurationMs = DurationMs::secs(16);
+pub(crate) const RETRY_DELAY_MIN: DurationMs = DurationMs(250);
+pub(crate) const RETRY_DELAY_MAX: DurationMs = DurationMs::secs(16);
 
 /// The kubelet's interval for drivers with `requiresRepublish`.
 const REPUBLISH_INTERVAL: DurationMs = DurationMs::secs(60);
@@ -34,7 +34,7 @@ const MESSAGE_BYTES_MAX: usize = 512;
 
 /// A call. Of those that are due, the least is made first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Step {
+pub(crate) enum Step {
     Unpublish(PathBuf),
     Unstage,
     Stage,
@@ -44,41 +44,41 @@ pub(super) enum Step {
 
 /// What the leader allows for a volume.
 #[derive(Clone, Copy)]
-pub(super) struct Grant<'a> {
+pub(crate) struct Grant<'a> {
     /// Set if the driver is registered and accepted.
-    pub(super) settings: Option<&'a CsiDriver>,
-    pub(super) attachment: Option<&'a CsiAttachment>,
+    pub(crate) settings: Option<&'a CsiDriver>,
+    pub(crate) attachment: Option<&'a CsiAttachment>,
     /// Whether this is from the current session.
-    pub(super) is_current: bool,
+    pub(crate) is_current: bool,
 }
 
 /// A step that has failed.
-pub(super) struct Retry {
-    pub(super) failure: CsiFailure,
-    pub(super) at: Timestamp,
+pub(crate) struct Retry {
+    pub(crate) failure: CsiFailure,
+    pub(crate) at: Timestamp,
     delay: DurationMs,
 }
 
 /// A volume that is requested, or may be mounted.
 #[derive(Default)]
-pub(super) struct Volume {
-    pub(super) record: Record,
+pub(crate) struct Volume {
+    pub(crate) record: Record,
     /// By target.
-    pub(super) requested: BTreeMap<PathBuf, Publication>,
+    pub(crate) requested: BTreeMap<PathBuf, Publication>,
     /// The target of each [`super::OpenVolume`].
-    pub(super) opened: Vec<PathBuf>,
+    pub(crate) opened: Vec<PathBuf>,
     /// Whether this process has staged it. A restarted agent repeats its calls.
-    pub(super) is_staged: bool,
+    pub(crate) is_staged: bool,
     /// When this process last published each target.
-    pub(super) published_at: BTreeMap<PathBuf, Timestamp>,
-    pub(super) expanded_to: Option<ByteSize>,
-    pub(super) running: Option<Step>,
-    pub(super) retries: BTreeMap<Step, Retry>,
-    pub(super) has_task: bool,
+    pub(crate) published_at: BTreeMap<PathBuf, Timestamp>,
+    pub(crate) expanded_to: Option<ByteSize>,
+    pub(crate) running: Option<Step>,
+    pub(crate) retries: BTreeMap<Step, Retry>,
+    pub(crate) has_task: bool,
 }
 
 impl Step {
-    pub(super) const fn method(&self) -> &'static str {
+    pub(crate) const fn method(&self) -> &'static str {
         match self {
             Self::Unpublish(_) => "NodeUnpublishVolume",
             Self::Unstage => "NodeUnstageVolume",
@@ -90,7 +90,7 @@ impl Step {
 }
 
 impl Grant<'_> {
-    pub(super) fn allows(&self, publication: &Publication) -> bool {
+    pub(crate) fn allows(&self, publication: &Publication) -> bool {
         self.settings.is_some_and(|settings| match publication.is_inline {
             true => settings.allows_inline,
             false => {
@@ -103,9 +103,14 @@ impl Grant<'_> {
     }
 }
 
+/// The failure of a step, as it is reported to the leader.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct StepError(pub(crate) String);
+
 impl Volume {
     /// Returns the steps that are needed and possible, with the times at which they are due.
-    pub(super) fn steps(&self, grant: Grant<'_>) -> BTreeMap<Step, Timestamp> {
+    pub(crate) fn steps(&self, grant: Grant<'_>) -> BTreeMap<Step, Timestamp> {
         let mut steps = self.undoing_steps(grant);
         if !self.is_superseded(grant) {
             let allowed = self.requested.values().filter(|publication| grant.allows(publication));
@@ -119,7 +124,7 @@ impl Volume {
     }
 
     /// Returns whether it was staged under an attachment that is over. The device of a later one may be another.
-    pub(super) fn is_superseded(&self, grant: Grant<'_>) -> bool {
+    pub(crate) fn is_superseded(&self, grant: Grant<'_>) -> bool {
         let lasting = grant
             .attachment
             .filter(|attachment| attachment.phase <= CsiPhase::Attached);
@@ -156,7 +161,7 @@ impl Volume {
     }
 
     /// Returns whether another user has the target, or a volume that allows only one.
-    pub(super) fn is_taken(&self, publication: &Publication) -> bool {
+    pub(crate) fn is_taken(&self, publication: &Publication) -> bool {
         let is_exclusive = publication.volume.access_mode == CsiAccessMode::SingleReplica;
         let mut recorded = self.record.publications.values();
         recorded
@@ -185,7 +190,7 @@ impl Volume {
             .map_or(Timestamp(0), |at| at.after(REPUBLISH_INTERVAL))
     }
 
-    pub(super) fn mounted(&self) -> impl Iterator<Item = &Publication> {
+    pub(crate) fn mounted(&self) -> impl Iterator<Item = &Publication> {
         self.record
             .mounted
             .iter()
@@ -193,10 +198,10 @@ impl Volume {
     }
 
     /// Notes the outcome of the running step. A failed call may have had an effect, so it stays in the record.
-    pub(super) fn finish(&mut self, outcome: Result<(), String>, now: Timestamp) {
+    pub(crate) fn finish(&mut self, outcome: Result<(), StepError>, now: Timestamp) {
         let Some(step) = self.running.take() else { return };
         let previous = self.retries.remove(&step);
-        if let Err(message) = outcome {
+        if let Err(StepError(message)) = outcome {
             let retry = Retry::after(previous, &step, truncate(&message, MESSAGE_BYTES_MAX), now);
             self.retries.insert(step, retry);
             return;
@@ -217,7 +222,7 @@ impl Volume {
     }
 
     /// Returns the warning for a replica if `step` has failed to renew its mounted volume. No container waits for such a call.
-    pub(super) fn republish_warning(&self, step: &Step) -> Option<(ReplicaId, String)> {
+    pub(crate) fn republish_warning(&self, step: &Step) -> Option<(ReplicaId, String)> {
         let Step::Publish(target) = step else { return None };
         let publication = self
             .requested
@@ -229,19 +234,19 @@ impl Volume {
     }
 
     /// Notes that a target must not be used any more.
-    pub(super) fn withdraw(&mut self, target: &Path) {
+    pub(crate) fn withdraw(&mut self, target: &Path) {
         self.record.mounted.remove(target);
         self.published_at.remove(target);
     }
 
     /// Notes that something else has unmounted a target, and perhaps the staging path.
-    pub(super) fn lose_mount(&mut self, target: &Path) {
+    pub(crate) fn lose_mount(&mut self, target: &Path) {
         self.withdraw(target);
         self.is_staged = false;
     }
 
     /// Ends one use by the agent.
-    pub(super) fn close(&mut self, target: &Path) {
+    pub(crate) fn close(&mut self, target: &Path) {
         if let Some(index) = self.opened.iter().position(|opened| opened == target) {
             self.opened.swap_remove(index);
         }

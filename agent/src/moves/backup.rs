@@ -249,7 +249,7 @@ impl Moves {
         let activity = gate.begin(name);
         let refused = |reason: String| volume_error(ErrorCode::Conflict, name, reason);
         gate.check(name).map_err(|failure| refused(failure.reason))?;
-        if let Some(lineage) = super::csi::lineage(target) {
+        if let Some(lineage) = super::csi_lineage::lineage(target) {
             turn.report_start();
             let volume = Arc::new(self.open_csi(name, &turn.cancel).await?);
             return Ok((

@@ -6,12 +6,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use gantry_model::volume_copy::Lineage;
 use gantry_model::volume_move::{Origin, Transfer};
 use gantry_model::{ApiError, DurationMs, ErrorCode, Uid};
-use gantry_proto::internal::VolumeRepository;
 use gantry_volume_sync::Control;
-use sha2::{Digest, Sha256};
 use tokio_util::sync::CancellationToken;
 
 use super::repository::volume_error;
@@ -44,15 +41,6 @@ impl VolumeData {
             Self::Csi { volume, .. } => volume.path().to_path_buf(),
         }
     }
-}
-
-/// Returns the lineage of a CSI volume, which is the same on every node; `None` for a node-local one.
-pub(super) fn lineage(target: &VolumeRepository) -> Option<Lineage> {
-    if target.csi_volume.is_empty() {
-        return None;
-    }
-    let digest = Sha256::digest(target.csi_volume.as_bytes());
-    Some(Lineage::new(Uid(u64::from_be_bytes(digest[..8].try_into().ok()?))))
 }
 
 impl Moves {

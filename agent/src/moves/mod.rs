@@ -7,6 +7,7 @@
 
 mod backup;
 mod csi;
+mod csi_lineage;
 mod inventory;
 mod readers;
 mod repository;

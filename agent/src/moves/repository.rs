@@ -52,7 +52,7 @@ impl Moves {
             opened => opened?,
         };
         let dir = self.store.volume(&request.volume);
-        let of_csi = super::csi::lineage(request);
+        let of_csi = super::csi_lineage::lineage(request);
         let is_restored = request.is_restored;
         let read = move || {
             let lineage = (of_csi.is_none() && dir.exists())

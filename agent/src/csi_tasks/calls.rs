@@ -15,11 +15,11 @@ use gantry_rpc::{Idempotency, ServerPool, WithLimits};
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::journal::Record;
-use super::paths;
-use super::plugin::{CALL_TIMEOUT, Capability, Plugin, describe, request, within};
-use super::state::{Call, Next};
-use super::volume::Step;
+use crate::csi::journal::Record;
+use crate::csi::paths;
+use crate::csi::plugin::{CALL_TIMEOUT, Capability, Plugin, describe, request, within};
+use crate::csi::state::{Call, Next};
+use crate::csi::volume::{Step, StepError};
 use crate::host::{blocking, faults};
 use crate::kubelet_dirs::create_dir;
 use crate::node::context::Shared;
@@ -67,7 +67,10 @@ impl VolumeTask {
 
     async fn execute(&mut self, call: &Call) {
         let id = &call.record.id;
-        let outcome = self.record_and_call(call).await.map_err(|status| describe(&status));
+        let outcome = self
+            .record_and_call(call)
+            .await
+            .map_err(|status| StepError(describe(&status)));
         if let Err(error) = &outcome {
             tracing::warn!(volume = %id, call = call.step.method(), %error, "CSI call failed");
         }
@@ -157,7 +160,7 @@ impl VolumeTask {
             volume_context: publication.context(&call.settings, credentials.tokens),
         };
         plugin.client().await?.node_publish_volume(request(message)).await?;
-        if blocking(move || paths::is_mounted(&publication)).await {
+        if blocking(move || publication.is_mounted()).await {
             return Ok(());
         }
         Err(Status::failed_precondition(format!(

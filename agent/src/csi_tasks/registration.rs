@@ -21,10 +21,10 @@ use tokio::io::unix::AsyncFd;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-use super::plugin::{CALL_TIMEOUT, Plugin, connect, describe, request, within};
-use super::state::State;
-use super::volume::{RETRY_DELAY_MAX, RETRY_DELAY_MIN};
-use super::{journal, paths};
+use crate::csi::plugin::{CALL_TIMEOUT, Plugin, connect, describe, request, within};
+use crate::csi::state::State;
+use crate::csi::volume::{RETRY_DELAY_MAX, RETRY_DELAY_MIN};
+use crate::csi::{journal, paths};
 use crate::host::blocking;
 use crate::node::context::Shared;
 
@@ -82,7 +82,7 @@ fn watch(dir: &Path) -> io::Result<AsyncFd<OwnedFd>> {
 
 fn list(dir: &Path) -> BTreeSet<Socket> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let visible = entries.filter(|entry| !entry.file_name().to_string_lossy().starts_with('.'));
+    let visible = entries.filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
     let sockets = visible.filter_map(|entry| {
         let status = fs::metadata(entry.path()).ok()?;
         status.file_type().is_socket().then(|| Socket {

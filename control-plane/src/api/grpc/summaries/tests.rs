@@ -533,3 +533,23 @@ fn node_and_overview_show_the_reservation_of_a_resized_replica() {
     let overview = read(&state, "", overview::summarize, api::OverviewRequest {}).unwrap();
     assert_eq!(overview.reserved.unwrap().cpu_millis, 1_750);
 }
+
+#[test]
+fn the_outcome_of_a_url_considers_denied_clients_and_the_fallback() {
+    let to = |frontend: &str| json!({ "target": { "frontend": frontend, "port": 80 } });
+    let rules = json!([
+        { "host": "a.test", "path": "/denied", "protections": { "deny": ["0.0.0.0/0", "::/0"] }, "filters": { "respond": { "status": 404 } } },
+        { "host": "a.test", "path": "/fallback", "backends": [to("gone")], "filters": { "fallback": to("web") } },
+        { "host": "a.test", "path": "/failing", "backends": [to("gone")], "filters": { "fallback": to("gone") } },
+    ]);
+    let spec = Spec::Route(from_value(json!({ "rules": rules })).unwrap());
+    let mut state = cluster();
+    commit(
+        &mut state,
+        vec![Op::put(Resource::new(Some(name("shop")), name("site"), spec))],
+    );
+    for label in ["denied", "fallback", "failing"] {
+        let explanation = explain(&state, "", &format!("GET http://a.test/{label}"));
+        assert_eq!(explanation.status.unwrap().label, label);
+    }
+}

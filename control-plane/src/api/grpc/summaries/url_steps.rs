@@ -6,6 +6,7 @@ use std::fmt::{self, Display};
 use std::net::IpAddr;
 
 use gantry_leader::dispatch::{EndpointStatus, PortFault, maintenance_of};
+use gantry_model::net::Cidr;
 use gantry_model::plural;
 use gantry_model::spec::{
     ConditionalRewrite, HeaderChanges, HeaderTarget, HostPattern, HttpRequest, IngressRule, PathRewrite, PlainRequest,
@@ -106,6 +107,9 @@ impl<'a> Handling<'a> {
             );
         }
         self.admit();
+        if denies_all(self.rule) {
+            return Status::new(Healthy, "denied", "status 403 for every client");
+        }
         if let Some(cors) = &filters.cors {
             let credentials = if cors.allows_credentials {
                 ", with credentials"
@@ -153,7 +157,12 @@ impl<'a> Handling<'a> {
                 ));
             }
             (None, Some(response)) => {
-                return Ok(Status::new(Healthy, "answered", format!("status {}", response.status)));
+                let is_open = self.rule.protections.allow.is_empty() && self.rule.protections.deny.is_empty();
+                let reason = match is_open {
+                    true => format!("status {}", response.status),
+                    false => format!("status 403, or {} for an admitted client", response.status),
+                };
+                return Ok(Status::new(Healthy, "answered", reason));
             }
             (Some(_), _) | (None, None) => {}
         }
@@ -431,9 +440,23 @@ impl<'a> Handling<'a> {
             _ if backends.is_empty() => Status::new(Failed, "broken", "the rule has no backend"),
             0 if !doubts.is_empty() => Status::new(Degraded, "check the port", list(&doubts)),
             0 => Status::new(Healthy, "forwarded", format!("to {}", rule.action(self.owner.name))),
+            _ if self.falls_back(&backends, failures.len()) => {
+                let reason = format!("the fallback answers, because {}", list(&failures));
+                Status::new(Degraded, "fallback", reason)
+            }
             failed if failed < backends.len() => Status::new(Degraded, "partly failing", list(&failures)),
             _ => Status::new(Failed, "failing", list(&failures)),
         }
+    }
+
+    /// Returns whether the rule's fallback takes the requests of all `failed` backends. It replaces only those without a replica.
+    fn falls_back(&self, backends: &[&WeightedBackend], failed: usize) -> bool {
+        let can_serve = |backend: &WeightedBackend| {
+            let status = EndpointStatus::of_backend(self.state, self.owner, self.rule, backend);
+            status.ready > 0 || status.is_external || status.is_asleep
+        };
+        self.rule.filters.fallback.as_ref().is_some_and(can_serve)
+            && backends.iter().filter(|backend| !can_serve(backend)).count() == failed
     }
 
     fn describe(&self, backend: &WeightedBackend) -> String {
@@ -452,6 +475,11 @@ impl<'a> Handling<'a> {
         };
         format!("{}{protocol} ({readiness})", backend.describe(self.owner.name))
     }
+}
+
+fn denies_all(rule: &IngressRule) -> bool {
+    let mut families = ["0.0.0.0/0", "::/0"].into_iter().flat_map(str::parse::<Cidr>);
+    families.all(|family| rule.protections.deny.iter().any(|denied| denied.covers(&family)))
 }
 
 fn redirected(status: u16, location: &str) -> Status<'static> {

@@ -163,13 +163,15 @@ async fn stats(global: &Global, node: Option<String>) -> Outcome {
         "P99",
     ])
     .wide(&["UNSERVED", "UPGRADES", "OWNER"]);
+    let namespace = global.namespace();
+    let is_selected = |owner: &str| namespace.is_empty() || owner.split('/').next() == Some(namespace.as_str());
     for name in names {
         let engine = Engine::open(global, Some(name.as_str())).await?;
         let report = engine.ingress_report(Empty {}).await?;
         for warning in &report.problems {
             output::note(&format!("node {name}: {warning}"));
         }
-        for route in &report.routes {
+        for route in report.routes.iter().filter(|route| is_selected(&route.route)) {
             let ms = |us: u64| format!("{}.{:03} ms", us / 1000, us % 1000);
             let class = |index: usize| route.by_class.get(index).copied().unwrap_or_default().to_string();
             let rule = format!("{}{}", route.host, route.path);

@@ -1,17 +1,19 @@
 //! `gantry route`: manages routes, which send the HTTP requests for a host and path to a frontend.
 
+use std::collections::BTreeSet;
+
 use clap::{Args, Subcommand};
 use gantry_client::{Client, next_message};
 use gantry_model::Name;
 use gantry_model::resource::{Kind, Resource, RouteSpec, Spec};
 use gantry_model::spec::{BackendRef, HostPattern, IngressRule, IngressTls, PathPattern, SecretRef};
-use gantry_proto::api::{RouteSummary, SummariesRequest, Window};
+use gantry_proto::api::{RouteSummary, SummariesRequest, SummaryCondition, Window};
 use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::output::{self, Table};
-use crate::workflows::endpoints::{create, gateways, inspect, owner, path, qualified, ready, remove, warn};
+use crate::workflows::endpoints::{create, gateways, inspect, owner, path, qualified, ready, remove};
 use crate::workflows::resources::namespace_of;
 
 #[derive(Debug, Subcommand)]
@@ -103,8 +105,12 @@ async fn list(global: &Global, client: &Client) -> Outcome {
         "OWNER",
     ]);
     let routes = client.list_with_endpoints(Kind::Route, &global.namespace()).await?;
+    let mut warnings = BTreeSet::new();
     for (resource, endpoints) in &routes {
         let Spec::Route(spec) = &resource.spec else { continue };
+        let broken = endpoints.iter().filter(|status| !status.problem.is_empty());
+        let name = resource.metadata.name.as_str();
+        warnings.extend(broken.map(|status| warning(namespace_of(resource), name, &status.problem)));
         for (index, rule) in spec.rules.iter().enumerate() {
             let secret = rule.tls.as_ref().map(|tls| tls.secret.source.to_string());
             let cells = [
@@ -112,8 +118,8 @@ async fn list(global: &Global, client: &Client) -> Outcome {
                 namespace_of(resource).to_string(),
                 rule.host.to_string(),
                 path(rule),
-                rule.action(&resource.metadata.name),
-                secret.unwrap_or_else(|| "-".to_string()),
+                target(rule, &resource.metadata.name),
+                secret.unwrap_or_else(|| if rule.asks_for_certificate() { "default" } else { "-" }.to_string()),
                 ready(endpoints.get(index)),
                 gateways(&spec.attachments),
                 owner(resource),
@@ -128,10 +134,11 @@ async fn list(global: &Global, client: &Client) -> Outcome {
             table.push(resource.metadata.name.as_str(), cells, json);
         }
     }
-    let mut warnings = Vec::new();
-    for route in unattached(global, client).await.unwrap_or_default() {
+    let failing = problems(global, client).await.unwrap_or_default();
+    warnings.extend(failing.iter().filter_map(certificate_warning));
+    for route in failing.into_iter().filter(|route| route.is_unattached) {
         let reason = route.status.unwrap_or_default().reason;
-        warnings.push(format!("warning: route {}/{}: {reason}", route.namespace, route.name));
+        warnings.insert(warning(&route.namespace, &route.name, &reason));
         let json = json!({
             "metadata": { "namespace": route.namespace, "name": route.name },
             "attachments": [], "rules": [], "endpoints": [{ "ready": 0, "problem": reason }],
@@ -150,24 +157,61 @@ async fn list(global: &Global, client: &Client) -> Outcome {
         table.push(route.name.as_str(), cells.map(String::from), json);
     }
     global.print_list(&table, "no routes found")?;
-    warn(routes.iter().flat_map(|(_, endpoints)| endpoints));
     for warning in &warnings {
         output::note(warning);
     }
     Ok(())
 }
 
-/// Returns the first 500 routes of the Gateway API that a parent does not serve, or `None` if the caller may not watch routes.
-async fn unattached(global: &Global, client: &Client) -> Option<Vec<RouteSummary>> {
+/// Describes a rule, and names the status if it has no backend and all its conditional rewrites are the same redirect.
+fn target(rule: &IngressRule, owner: &Name) -> String {
+    let statuses: BTreeSet<Option<u16>> = rule.filters.rewrites.iter().map(|rewrite| rewrite.status).collect();
+    match statuses.first() {
+        Some(Some(status))
+            if statuses.len() == 1 && rule.backends.is_empty() && rule.filters.fixed_response.is_none() =>
+        {
+            format!("redirect ({status})")
+        }
+        Some(_) | None => rule.action(owner),
+    }
+}
+
+fn warning(namespace: &str, name: &str, reason: &str) -> String {
+    format!("warning: route {namespace}/{name}: {reason}")
+}
+
+fn certificate_warning(route: &RouteSummary) -> Option<String> {
+    let status = route.certificate.as_ref()?.status.as_ref()?;
+    let needs_attention = matches!(
+        status.condition(),
+        SummaryCondition::Failed | SummaryCondition::Degraded
+    );
+    needs_attention.then(|| warning(&route.namespace, &route.name, &status.reason))
+}
+
+/// Returns the first 500 unattached routes and rules with a problem, or `None` if the caller may not watch routes.
+async fn problems(global: &Global, client: &Client) -> Option<Vec<RouteSummary>> {
     let request = SummariesRequest {
         namespace: global.namespace(),
         window: Some(Window {
             limit: 500,
+            only_problems: true,
             ..Window::default()
         }),
     };
     let mut stream = client.summaries().watch_routes(&request).await.ok()?;
-    let mut routes = next_message(&mut stream).await.ok()??.routes;
-    routes.retain(|route| route.is_unattached);
-    Some(routes)
+    Some(next_message(&mut stream).await.ok()??.routes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_conditional_redirect_is_not_listed_as_a_rewrite() {
+        let rewrite = json!({ "pattern": "^", "replacement": "/new", "status": 301 });
+        let rule = json!({ "host": "*", "path": "/", "filters": { "rewrites": [rewrite] } });
+        let rule: IngressRule = serde_json::from_value(rule).unwrap();
+        assert_eq!(target(&rule, &Name::new("web").unwrap()), "redirect (301)");
+    }
 }

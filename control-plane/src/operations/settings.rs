@@ -151,9 +151,7 @@ fn check_default_certificate(state: &State, certificate: &DefaultCertificate) ->
         return Err(invalid(format!("secret {namespace}/{secret} does not exist"))
             .hint("create it, or wait until its certificate has been issued"));
     };
-    let bundle = record.bundle();
-    let pem = String::from_utf8_lossy(&bundle);
-    if super::tls_secret::expiry(record).is_none() || !pem.contains("PRIVATE KEY-----") {
+    if super::tls_secret::expiry(record).is_none() || !super::tls_secret::has_matching_key(record, record) {
         return Err(
             invalid(format!("secret {namespace}/{secret} lacks a certificate or its key"))
                 .hint("store both in the secret, in PEM form"),

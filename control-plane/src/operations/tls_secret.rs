@@ -1,8 +1,56 @@
 //! Reads the certificate in a secret that the ingress serves.
 
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
 use gantry_model::Timestamp;
 use gantry_model::object::DataRecord;
 use gantry_pki::Validity;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+use sha2::{Digest, Sha256};
+
+/// Maximum number of cached results, which take about 1 MiB.
+const CHECKED_MAX: usize = 16_384;
+
+/// The results of [`has_matching_key`] by content. Every summary asks for each rule, and an RSA key is slow to load.
+static CHECKED: Mutex<BTreeMap<[u8; 32], bool>> = Mutex::new(BTreeMap::new());
+
+/// Returns whether `key` has a supported private key for the certificate in `chain`. They may be the same secret.
+pub fn has_matching_key(chain: &DataRecord, key: &DataRecord) -> bool {
+    let [chain, key] = [chain, key].map(pem);
+    let digest: [u8; 32] = Sha256::new()
+        .chain_update(Sha256::digest(&chain))
+        .chain_update(&key)
+        .finalize()
+        .into();
+    let lock = || CHECKED.lock().unwrap_or_else(PoisonError::into_inner);
+    let known = lock().get(&digest).copied();
+    known.unwrap_or_else(|| {
+        let is_usable = load(&chain, &key).is_some();
+        let mut checked = lock();
+        if checked.len() >= CHECKED_MAX {
+            checked.pop_first();
+        }
+        checked.insert(digest, is_usable);
+        is_usable
+    })
+}
+
+/// Returns the part of a secret that the ingress reads.
+fn pem(secret: &DataRecord) -> Vec<u8> {
+    match (secret.data.get("tls.crt"), secret.data.get("tls.key")) {
+        (Some(chain), Some(key)) => [chain.0.as_slice(), key.0.as_slice()].join(&b'\n'),
+        _ => secret.bundle(),
+    }
+}
+
+fn load(chain: &[u8], key: &[u8]) -> Option<CertifiedKey> {
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain).collect();
+    let key = PrivateKeyDer::from_pem_slice(key).ok()?;
+    CertifiedKey::from_der(chain.ok()?, key, &rustls::crypto::aws_lc_rs::default_provider()).ok()
+}
 
 /// Returns when the certificate expires, or `None` if the secret has none.
 pub fn expiry(secret: &DataRecord) -> Option<Timestamp> {
@@ -16,8 +64,6 @@ pub fn expiry(secret: &DataRecord) -> Option<Timestamp> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use gantry_env::Seeded;
     use gantry_model::spec::DataKind;
     use gantry_model::{Bytes64, DataId, Name};

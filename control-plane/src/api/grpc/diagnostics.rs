@@ -33,6 +33,7 @@ use gantry_rpc::{Credentials, Remote, diagnostics, task};
 use gantry_state::{Claimant, State};
 use tonic::{Code, Request, Response, Status};
 
+use super::summaries::failed_certificates;
 use super::{RpcResult, respond};
 use crate::agents::volume_backups;
 use crate::context::Context;
@@ -107,7 +108,7 @@ impl DiagnosticsService {
             reply.volume_findings = volume_findings(&state);
             let now = context.env.now();
             reply.stored_time_lead_ms = state.latest_future_time(now).map_or(0, |at| at.since(now).0);
-            reply.broken_routes = broken_routes(&state);
+            reply.broken_routes = broken_routes(&state, now);
             reply.floating_addresses = floating_addresses(&state);
             reply.isolated_namespaces = isolation::diagnose(&state, WORKLOADS_MAX);
             reply.is_ingress_unserved = is_ingress_unserved(&state);
@@ -242,7 +243,7 @@ fn workloads(state: &State) -> (Vec<ServiceDiagnosis>, Vec<ReplicaDiagnosis>) {
     )
 }
 
-fn broken_routes(state: &State) -> Vec<BrokenRoute> {
+fn broken_routes(state: &State, now: Timestamp) -> Vec<BrokenRoute> {
     let mut overlaps = Overlaps::of(state);
     let broken = state.claimants_with_routes().filter_map(|route| {
         let mut rules = route.rules().zip(EndpointStatus::of_rules(&mut overlaps, route));
@@ -255,7 +256,11 @@ fn broken_routes(state: &State) -> Vec<BrokenRoute> {
         object: route.object,
         reason: route.reason,
     });
-    unattached.chain(broken).take(WORKLOADS_MAX).collect()
+    unattached
+        .chain(broken)
+        .chain(failed_certificates(state, now))
+        .take(WORKLOADS_MAX)
+        .collect()
 }
 
 fn floating_addresses(state: &State) -> Vec<FloatingAddressDiagnosis> {

@@ -9,10 +9,10 @@ use std::fmt;
 use std::sync::Arc;
 
 use gantry_dialer::AltNames;
-use gantry_model::DataId;
 use gantry_model::object::DataRecord;
 use gantry_model::resource::ClientValidation;
 use gantry_model::spec::{HostPattern, IngressRule, IngressTls, SecretRef};
+use gantry_model::{DataId, Name};
 use rustls::SignatureScheme;
 use rustls::crypto::aws_lc_rs;
 use rustls::sign::CertifiedKey;
@@ -124,6 +124,9 @@ fn versions(tls: &IngressTls) -> Versions {
     (tls.secret.id, tls.key.as_ref().unwrap_or(&tls.secret).id)
 }
 
+/// The namespace and the names of the secrets of a chain and its key.
+type SecretNames = (Name, Name, Option<Name>);
+
 fn cluster_default(rule: &IngressRule) -> Option<&IngressTls> {
     rule.tls.as_ref().filter(|tls| tls.is_cluster_default())
 }
@@ -140,6 +143,10 @@ pub struct Certificates {
     by_chain: HashMap<Option<DataId>, Arc<Certificate>>,
     /// These would otherwise be parsed again for each rule at every update.
     invalid: HashMap<Versions, Arc<LoadError>>,
+    /// Only for secrets that are still in use.
+    last_valid: HashMap<SecretNames, Arc<Certificate>>,
+    /// What is served instead of unusable versions.
+    kept: HashMap<Versions, Arc<Certificate>>,
     policies: HashMap<ClientValidation, Arc<ClientPolicy>>,
 }
 
@@ -166,7 +173,7 @@ impl Certificates {
                     )
                 };
                 for tls in &listener.certificates {
-                    if let Err(reason) = next.load(self, snapshot, tls) {
+                    if let (_, Some(reason)) = next.load_or_keep(self, snapshot, &gateway.namespace, tls) {
                         problems.push(format!("secret {} of {}: {reason}", tls.secret.source, owner()));
                     }
                 }
@@ -209,35 +216,35 @@ impl Certificates {
                 self.by_host.insert(rule.host.clone(), None);
                 continue;
             };
-            match self.load(previous, snapshot, tls) {
-                Ok(None) => {}
-                Ok(certificate) => {
-                    self.by_host.entry(rule.host.clone()).or_insert(certificate);
-                }
-                Err(reason) => problems.push(format!(
+            let (certificate, failure) = self.load_or_keep(previous, snapshot, namespace, tls);
+            if certificate.is_some() {
+                self.by_host.entry(rule.host.clone()).or_insert(certificate);
+            }
+            if let Some(reason) = failure {
+                problems.push(format!(
                     "secret {} of {namespace}/{name} for {}: {reason}",
                     tls.secret.source, rule.host
-                )),
+                ));
             }
         }
-        if let Err(reason) = self.load_fallbacks(previous, snapshot, &all) {
+        if let Some(reason) = self.load_fallbacks(previous, snapshot, &all) {
             problems.push(format!("the default certificate: {reason}"));
         }
     }
 
     /// Gives the cluster's default certificate to the hosts of the rules that have it, after all other certificates.
+    /// Returns why its newest version is unusable.
     fn load_fallbacks(
         &mut self,
         previous: &Self,
         snapshot: &IngressSnapshot,
         all: &[&[IngressRule]],
-    ) -> Result<(), Arc<LoadError>> {
+    ) -> Option<String> {
         let rules = all.iter().copied().flatten();
-        let Some(tls) = rules.clone().find_map(cluster_default) else {
-            return Ok(());
-        };
-        let Some(certificate) = self.load(previous, snapshot, tls)? else {
-            return Ok(());
+        let tls = rules.clone().find_map(cluster_default)?;
+        let (certificate, failure) = self.load_or_keep(previous, snapshot, tls.secret.namespace.as_ref()?, tls);
+        let Some(certificate) = certificate else {
+            return failure;
         };
         for rule in rules {
             let fallback = self.fallbacks.entry(rule.host.clone()).or_default();
@@ -252,7 +259,39 @@ impl Certificates {
                     .or_insert_with(|| Some(Arc::clone(&certificate)));
             }
         }
-        Ok(())
+        failure
+    }
+
+    /// Returns the certificate, or else the last valid one of the same secrets and the reason. A deleted secret leaves none.
+    fn load_or_keep(
+        &mut self,
+        previous: &Self,
+        snapshot: &IngressSnapshot,
+        namespace: &Name,
+        tls: &IngressTls,
+    ) -> (Option<Arc<Certificate>>, Option<String>) {
+        let key = tls.key.as_ref().map(|key| key.source.clone());
+        let names = (
+            tls.secret.namespace_or(namespace).clone(),
+            tls.secret.source.clone(),
+            key,
+        );
+        let error = match self.load(previous, snapshot, tls) {
+            Ok(None) => return (None, None),
+            Ok(Some(certificate)) => {
+                self.last_valid.insert(names, Arc::clone(&certificate));
+                return (Some(certificate), None);
+            }
+            Err(error) => error,
+        };
+        let exists = tls.secrets().all(|reference| reference.id.is_some());
+        let Some(kept) = previous.last_valid.get(&names).filter(|_| exists) else {
+            return (None, Some(error.to_string()));
+        };
+        self.last_valid.entry(names).or_insert_with(|| Arc::clone(kept));
+        self.kept.insert(versions(tls), Arc::clone(kept));
+        let reason = format!("{error}; the last valid certificate is served until the ingress restarts");
+        (Some(Arc::clone(kept)), Some(reason))
     }
 
     /// Returns `None` while the cluster obtains the certificate, whose status `explain` shows.
@@ -265,12 +304,13 @@ impl Certificates {
         if tls.acme.is_some() && tls.secret.id.is_none() {
             return Ok(None);
         }
-        let certificate = match self.of(tls).or_else(|| previous.of(tls)) {
+        let key = versions(tls);
+        let certificate = match self.loaded.get(&key).or_else(|| previous.loaded.get(&key)) {
             Some(certificate) => Arc::clone(certificate),
             None => Arc::new(self.parse(previous, snapshot, tls)?),
         };
         let certificate = Arc::clone(self.by_chain.entry(tls.secret.id).or_insert(certificate));
-        self.loaded.insert(versions(tls), Arc::clone(&certificate));
+        self.loaded.insert(key, Arc::clone(&certificate));
         Ok(Some(certificate))
     }
 
@@ -321,7 +361,8 @@ impl Certificates {
     }
 
     pub(crate) fn of(&self, tls: &IngressTls) -> Option<&Arc<Certificate>> {
-        self.loaded.get(&versions(tls))
+        let key = versions(tls);
+        self.loaded.get(&key).or_else(|| self.kept.get(&key))
     }
 
     pub(crate) fn policy(&self, validation: &ClientValidation) -> Arc<ClientPolicy> {
@@ -333,7 +374,7 @@ impl Certificates {
 #[cfg(test)]
 pub(crate) mod tests {
     use gantry_model::spec::DataKind;
-    use gantry_model::{Bytes64, Name, Timestamp};
+    use gantry_model::{Bytes64, Timestamp};
 
     use super::*;
 
@@ -384,5 +425,28 @@ pub(crate) mod tests {
         for result in [Certificate::parse(&large, b""), Certificate::parse(b"", &large)] {
             assert!(matches!(result, Err(CertificateError::TooLarge)));
         }
+    }
+
+    #[test]
+    fn a_mismatched_key_keeps_the_last_valid_certificate_of_the_same_secret() {
+        let [own, other] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["a.test".to_string()]).unwrap());
+        let mut snapshot = IngressSnapshot::default();
+        let [valid, mut broken] = [&own, &other].map(|pair| {
+            let pem = [own.cert.pem(), pair.signing_key.serialize_pem()].concat();
+            IngressTls::from_secret(add_secret(&mut snapshot, &pem))
+        });
+        let update = |previous: &Certificates, namespace: &str, tls: &IngressTls| {
+            let mut next = Certificates::default();
+            let (_, failure) = next.load_or_keep(previous, &snapshot, &Name::new(namespace).unwrap(), tls);
+            (next, failure)
+        };
+        let (first, _) = update(&Certificates::default(), "shop", &valid);
+        let (second, _) = update(&first, "shop", &broken);
+        let (third, failure) = update(&second, "shop", &broken);
+        assert!(Arc::ptr_eq(first.of(&valid).unwrap(), third.of(&broken).unwrap()));
+        assert!(failure.unwrap().contains("the last valid certificate"));
+        assert!(update(&third, "bank", &broken).0.of(&broken).is_none());
+        broken.secret.id = None;
+        assert!(update(&third, "shop", &broken).0.of(&broken).is_none());
     }
 }

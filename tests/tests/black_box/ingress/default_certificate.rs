@@ -39,6 +39,34 @@ fn until_trace_has(cluster: &Cluster, namespace: &str, text: &str) {
     });
 }
 
+/// Stores a certificate with another's key, and then a valid one again.
+fn break_the_secret(cluster: &Cluster) {
+    let read = |subject: &str| std::fs::read_to_string(issue(cluster, subject)).expect("the file exists");
+    let other = read("other");
+    let (key, _) = other.split_once("-----BEGIN CERT").expect("the key comes first");
+    let path = cluster.manifest("mismatched.pem", &format!("{key}{}", read("broken")));
+    let _ = cluster.gantry(&["secret", "update", "edge/wildcard", &path]).ok();
+    until("the ingress has the new version", || {
+        let notes = cluster.gantry(&["ingress", "stats", "--node", "h2"]).err;
+        notes.contains("last valid certificate").then_some(()).ok_or(notes)
+    });
+    until_trace_has(cluster, "shop", "CN=renewed");
+    for command in [
+        &["explain", "https://shop.apps.test/"][..],
+        &["route", "ls"],
+        &["doctor"],
+    ] {
+        let output = cluster.gantry(command);
+        let text = output.out + &output.err;
+        assert!(text.contains("has no matching key"), "{command:?}: {text}");
+    }
+    let refused = cluster.gantry(&["secret", "rm", "edge/wildcard"]);
+    assert!(refused.err.contains("default certificate"), "{refused:?}");
+    let _ = cluster
+        .gantry(&["secret", "update", "edge/wildcard", &issue(cluster, "renewed")])
+        .ok();
+}
+
 #[test]
 fn the_default_certificate_follows_its_secret_and_its_namespaces() {
     let cluster = Cluster::start(ClusterSpec {
@@ -80,6 +108,10 @@ fn the_default_certificate_follows_its_secret_and_its_namespaces() {
         .gantry(&["secret", "update", "edge/wildcard", &issue(&cluster, "renewed")])
         .ok();
     until_trace_has(&cluster, "shop", "CN=renewed");
+
+    break_the_secret(&cluster);
+    let stats = cluster.gantry(&["ingress", "stats", "-n", "blog"]).out;
+    assert!(stats.contains("blog.apps") && !stats.contains("shop.apps"), "{stats}");
 
     let _ = share("blog").ok();
     until_trace_has(&cluster, "blog", "CN=renewed");

@@ -34,7 +34,7 @@ use tonic::{Request, Response, Status};
 use super::respond;
 use crate::context::Context;
 use crate::context::watch_engine::ResponseStream;
-pub use routes::expiring_certificates;
+pub use routes::{expiring_certificates, failed_certificates};
 use stream::Streams;
 
 /// The summaries service of one server.

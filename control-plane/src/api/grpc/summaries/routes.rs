@@ -28,6 +28,13 @@ const EXPIRY_WARNING: DurationMs = DurationMs::secs(14 * 86_400);
 pub const NO_DEFAULT_CERTIFICATE: &str =
     "the namespace has no default certificate; an admin can share one with `gantry cluster update --default-tls`";
 
+/// The label of a certificate that the ingress cannot load.
+pub const INVALID: &str = "invalid";
+
+/// What follows from such a certificate.
+const INVALID_EFFECT: &str =
+    "an ingress that has loaded a valid version serves that until it restarts, and others fail the handshake";
+
 /// One rule of a route or service.
 #[derive(Clone, Copy)]
 pub struct Rule<'a> {
@@ -317,6 +324,27 @@ pub fn expiring_certificates(state: &State, now: Timestamp) -> Vec<Alert> {
     served.into_iter().filter_map(alert).chain(default).collect()
 }
 
+/// Returns the default certificate if it has failed, and the routes, services and gateways whose certificate has.
+pub fn failed_certificates(state: &State, now: Timestamp) -> Vec<api::BrokenRoute> {
+    let failure = |object: String, summary: CertificateSummary| {
+        let reason = summary.status.filter(|status| status.condition() == Failed)?.reason;
+        Some(api::BrokenRoute { object, reason })
+    };
+    let default = state
+        .claimants_with_routes()
+        .find_map(|route| Some(certificate(state, route, &default_tls(state, route)?, now)));
+    let default = default.and_then(|summary| failure("the default certificate".to_string(), summary));
+    let of_routes = state.claimants_with_routes().filter_map(|route| {
+        Rule::all(route).find_map(|row| failure(route.object(), rule_certificate(state, row, now)?))
+    });
+    let mut found: Vec<_> = default.into_iter().chain(of_routes).collect();
+    for gateway in state.gateways() {
+        let mut all = listeners(gateway).iter().flat_map(|listener| &listener.certificates);
+        found.extend(all.find_map(|tls| failure(gateway.object(), certificate(state, gateway, tls, now))));
+    }
+    found
+}
+
 fn has_own_certificate(state: &State, route: Claimant<'_>, rule: &IngressRule) -> bool {
     rule.tls
         .as_ref()
@@ -332,7 +360,11 @@ fn rule_certificate(state: &State, row: Rule<'_>, now: Timestamp) -> Option<Cert
     Some(match (&row.ingress.tls, default_tls(state, row.route)) {
         (Some(own), Some(default)) if is_missing && own.acme.is_none() => {
             let mut summary = certificate(state, row.route, &default, now);
-            if summary.expires_at_ms.is_some_and(|at| at > now.millis()) {
+            if summary
+                .status
+                .as_ref()
+                .is_some_and(|status| status.condition() != Failed)
+            {
                 let reason = format!(
                     "secret {} does not exist, so the default certificate is served",
                     own.secret.source
@@ -360,10 +392,21 @@ pub fn certificate(state: &State, route: Claimant<'_>, tls: &IngressTls, now: Ti
         Some(namespace) if namespace != route.namespace => format!("{namespace}/{}", tls.secret.source),
         Some(_) | None => tls.secret.source.to_string(),
     };
+    let key = secret_version(state, route, tls.key.as_ref().unwrap_or(&tls.secret)).and_then(|id| state.data(id));
+    let has_key = || {
+        record
+            .zip(key)
+            .is_some_and(|(chain, key)| tls_secret::has_matching_key(chain, key))
+    };
     let status = match (expires_at, order) {
         (Some(at), _) if at <= now => Status::new(Failed, "expired", "the certificate has expired"),
         (Some(_), Some(order)) => Status::new(Degraded, "order failed", order.reason.as_str()),
         (None, Some(order)) => Status::new(Failed, "order failed", order.reason.as_str()),
+        (Some(_), None) if !has_key() => Status::new(
+            Failed,
+            INVALID,
+            format!("the certificate in secret {secret} has no matching key: {INVALID_EFFECT}"),
+        ),
         (Some(at), None) if !is_acme && at <= now.after(EXPIRY_WARNING) => Status::new(
             Degraded,
             "expires soon",
@@ -373,8 +416,8 @@ pub fn certificate(state: &State, route: Claimant<'_>, tls: &IngressTls, now: Ti
         (None, None) if is_acme => Status::new(Progressing, "ordering", "the certificate is being ordered"),
         (None, None) if record.is_some() => Status::new(
             Failed,
-            "invalid",
-            format!("secret {secret} has no certificate in PEM form"),
+            INVALID,
+            format!("secret {secret} has no certificate in PEM form: {INVALID_EFFECT}"),
         ),
         (None, None) => Status::new(Failed, "missing", format!("secret {secret} does not exist")),
     };

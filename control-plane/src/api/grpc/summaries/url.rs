@@ -21,7 +21,7 @@ use gantry_state::{Claimant, Source, State};
 use hyper::{Method, Uri};
 
 use super::reader::{Namespaces, Reader};
-use super::routes::{NO_DEFAULT_CERTIFICATE, certificate};
+use super::routes::{INVALID, NO_DEFAULT_CERTIFICATE, certificate};
 use super::status::Status;
 use super::url_steps::{Handling, Visit};
 use super::window::count;
@@ -548,6 +548,11 @@ impl<'a> Search<'a> {
         }
         for (owner, tls) in served {
             let summary = certificate(reader.state, owner, tls, reader.env.now());
+            if let Some(status) = summary.status.as_ref().filter(|status| status.label == INVALID)
+                && readable.contains(owner.namespace.as_str())
+            {
+                return Some(Status::new(Failed, "invalid certificate", status.reason.clone()));
+            }
             if summary.expires_at_ms.is_some_and(|at| at > reader.env.now().millis()) {
                 return None;
             }

@@ -159,12 +159,25 @@ pub fn delete(state: &State, env: &dyn Env, key: &ResourceKey, version: u64) -> 
     if stored.is_derived() && stored.metadata.owners.iter().any(|owner| is_live(state, key, owner)) {
         frontends::reject_derived(stored)?;
     }
+    reject_default_certificate(state, key)?;
     let mut admitted = remove_unused(state, env, stored.clone())?;
     if key.kind == Kind::User {
         revoke_credentials(state, &user_ref(&admitted.resource), &mut admitted.transaction);
         remove_from_bindings(state, &admitted.resource.metadata.name, &mut admitted.transaction);
     }
     Ok(admitted)
+}
+
+fn reject_default_certificate(state: &State, key: &ResourceKey) -> Result<(), ApiError> {
+    let setting = state
+        .cluster()
+        .and_then(|cluster| cluster.config.default_certificate.as_deref());
+    if setting.is_some_and(|used| *key == ResourceKey::new(Kind::Secret, used.namespace.as_str(), used.secret.as_str()))
+    {
+        let error = ApiError::conflict(key.to_string(), "is in use as the cluster's default certificate");
+        return Err(error.hint("choose another first, or run `gantry cluster update --default-tls none`"));
+    }
+    Ok(())
 }
 
 /// Returns whether the generic resource that owns `dependent` exists and is not being deleted.

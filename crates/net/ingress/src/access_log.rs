@@ -38,7 +38,7 @@ pub(crate) struct LogEntry<'a> {
     pub(crate) service: &'a str,
     pub(crate) replica: Option<String>,
     pub(crate) attempts: u32,
-    /// Why the ingress has generated or replaced the response.
+    /// Why the ingress has generated, replaced or aborted the response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) error: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -171,6 +171,8 @@ pub(crate) struct Forwarding<'a> {
 pub(crate) struct History {
     /// The replicas that have failed.
     pub(crate) tried: Vec<ReplicaId>,
+    /// The replica of the latest attempt, and the number of that attempt.
+    pub(crate) latest: Option<(ReplicaId, usize)>,
     ticket: Ticket,
     first_attempt_us: u64,
 }
@@ -234,6 +236,7 @@ pub(crate) async fn forward(
         if history.tried.is_empty() {
             history.first_attempt_us = now_us;
         }
+        history.latest = Some((lease.replica(), history.tried.len() + 1));
         let upstream = Rc::clone(lease.upstream());
         let pending = PendingResponse {
             forwarding,

@@ -77,6 +77,7 @@ pub(crate) async fn handle(
         upgrade,
         history: History::default(),
         is_mirrored: false,
+        has_passed_maintenance: false,
         earlier_rule: None,
         rerouted: None,
     };
@@ -101,7 +102,7 @@ pub(crate) async fn handle(
     }
     let status = response.status().as_u16();
     let error = reply::present(request, &mut response);
-    let trace = &mut open.progress.trace;
+    let trace = open.progress.final_trace();
     trace.first_byte_us = (worker.clock)();
     if let Some(reason) = &error {
         worker.errors.note(request, trace, status, reason);
@@ -134,7 +135,7 @@ impl Drop for OpenRequest<'_> {
             return;
         }
         let common = &self.worker.common;
-        let trace = &mut self.progress.trace;
+        let trace = self.progress.final_trace();
         if let Some(stats) = &trace.stats {
             stats.abandoned.fetch_add(1, Relaxed);
         }
@@ -153,10 +154,23 @@ struct Progress {
     upgrade: Option<UpgradeRequest>,
     history: History,
     is_mirrored: bool,
+    /// Whether `earlier_rule` has let the request pass, other than as an ACME challenge.
+    has_passed_maintenance: bool,
     /// The rule that had the request before it started over.
     earlier_rule: Option<Arc<Rule>>,
     /// The head with which the request starts over, if a rewrite has rerouted it.
     rerouted: Option<Box<Parts>>,
+}
+
+impl Progress {
+    /// Returns the trace with the latest attempt, whether or not that has succeeded.
+    fn final_trace(&mut self) -> &mut RequestTrace {
+        if let Some((replica, number)) = self.history.latest {
+            self.trace.replica = Some(replica);
+            self.trace.attempts = u32::try_from(number).unwrap_or(u32::MAX);
+        }
+        &mut self.trace
+    }
 }
 
 async fn route(
@@ -216,6 +230,7 @@ async fn route(
         if let Some(response) = matched.answer(progress).await {
             return Ok(response);
         }
+        progress.has_passed_maintenance = !rule.spec.solves_challenge(&target);
         progress.earlier_rule = Some(Arc::clone(&rule));
         progress.trace.stats = None;
         progress.trace.service.clear();
@@ -314,7 +329,7 @@ impl Matched<'_> {
         if spec.filters.cors.is_some() && cors::is_preflight(self.request.parts) {
             return Some(self.own(text(StatusCode::NO_CONTENT, ""), progress));
         }
-        if let Some(response) = self.maintenance() {
+        if let Some(response) = self.maintenance(progress) {
             return Some(self.own(response, progress));
         }
         let mut admission = Admission::default();
@@ -442,11 +457,7 @@ impl Matched<'_> {
         let body_progress = progress.body.progress();
         self.count_for(backend, &mut progress.trace);
         let mut response = match forward(self.worker, forwarding, &mut progress.body, &mut progress.history).await {
-            Ok(forwarded) => {
-                progress.trace.replica = Some(forwarded.lease.replica());
-                progress.trace.attempts = u32::try_from(progress.history.tried.len() + 1).unwrap_or(u32::MAX);
-                self.finish(forwarded, forwarding, progress.upgrade.take())
-            }
+            Ok(forwarded) => self.finish(forwarded, forwarding, progress.upgrade.take()),
             Err(ForwardError::Lease(LeaseError::Outdated)) => return None,
             Err(error @ ForwardError::Lease(LeaseError::Asleep)) => error.response(),
             Err(error @ ForwardError::Lease(LeaseError::Shed(_))) => {

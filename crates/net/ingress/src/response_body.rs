@@ -14,6 +14,8 @@ use crate::http1::ResponseBody;
 use crate::request_body::{BodyProgress, ResponseState};
 use crate::upstream::Lease;
 
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
 /// The body of a replica's response.
 pub(crate) enum ReplicaBody {
     Http1(ResponseBody),
@@ -110,27 +112,8 @@ impl ServerBody {
             Kind::Buffered(_) | Kind::Http2(..) | Kind::Compressed(_) => None,
         }
     }
-}
 
-impl Drop for ServerBody {
-    fn drop(&mut self) {
-        if let Some(record) = self.record.take() {
-            record.write(self.sent);
-        }
-        if let Some(request_body) = &self.request_body {
-            request_body.response.set(ResponseState::Ended);
-        }
-    }
-}
-
-impl Body for ServerBody {
-    type Data = Bytes;
-    type Error = Box<dyn std::error::Error + Send + Sync>;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+    fn poll_source(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         if !self.is_buffered()
             && let Some(deadline) = &mut self.deadline
             && deadline.as_mut().poll(context).is_ready()
@@ -163,6 +146,35 @@ impl Body for ServerBody {
             .map_or(0, |data| data.len() as u64);
         self.sent += length;
         Poll::Ready(frame.map(Ok))
+    }
+}
+
+impl Drop for ServerBody {
+    fn drop(&mut self) {
+        if let Some(record) = self.record.take() {
+            record.write(self.sent);
+        }
+        if let Some(request_body) = &self.request_body {
+            request_body.response.set(ResponseState::Ended);
+        }
+    }
+}
+
+impl Body for ServerBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        let polled = self.poll_source(context);
+        if let Poll::Ready(Some(Err(error))) = &polled
+            && let Some(record) = &mut self.record
+        {
+            record.error = Some(format!("the response is incomplete: {error}"));
+        }
+        polled
     }
 
     fn is_end_stream(&self) -> bool {

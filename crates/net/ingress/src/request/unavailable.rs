@@ -2,7 +2,7 @@
 
 use hyper::Response;
 
-use super::Matched;
+use super::{Matched, Progress};
 use crate::backends::Backend;
 use crate::error_page::PageRequest;
 use crate::maintenance;
@@ -26,12 +26,20 @@ impl Matched<'_> {
         pool.is_some_and(|pool| !pool.is_empty() || pool.holds())
     }
 
-    /// Returns the response if the site is in maintenance for this client. Certificates can still be renewed.
-    pub(super) fn maintenance(&self) -> Option<Response<ServerBody>> {
+    /// Returns the response if the site is in maintenance for this client. Certificates can still be renewed, and a request that
+    /// starts over in the same namespace stays admitted.
+    pub(super) fn maintenance(&self, progress: &Progress) -> Option<Response<ServerBody>> {
         let table = self.worker.routing.table();
         let site = table
             .maintenance
             .find(&self.rule.setting.source.namespace, self.target.host)?;
+        let earlier = progress
+            .earlier_rule
+            .as_ref()
+            .filter(|_| progress.has_passed_maintenance);
+        if earlier.is_some_and(|rule| rule.setting.source.namespace == self.rule.setting.source.namespace) {
+            return None;
+        }
         let client = self.request.client_info.address;
         let is_exempt =
             site.allow.iter().any(|network| network.contains(client)) || self.rule.spec.solves_challenge(self.target);

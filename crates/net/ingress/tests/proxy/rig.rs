@@ -104,6 +104,9 @@ fn serve(id: u64, stream: TcpStream, seen: &ReplicaLog) -> io::Result<()> {
         match path.split_once('?').map_or(path.as_str(), |(path, _)| path) {
             "/slow" => std::thread::sleep(Duration::from_millis(700)),
             "/never" => std::thread::sleep(TIMEOUT),
+            "/truncated" => {
+                return writer.write_all(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n1\r\na\r\n");
+            }
             "/switch" => {
                 writer.write_all(
                     b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n",

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use gantry_ingress::SnapshotDelta;
 use gantry_model::assignment::RouteAssignment;
-use gantry_model::spec::{BasicAuth, ComputedHeader, ErrorPage, HeaderTarget, Maintenance};
-use gantry_model::{DurationMs, ServiceId};
+use gantry_model::spec::{BODY_BUFFER_MEMORY, BasicAuth, ComputedHeader, ErrorPage, HeaderTarget, Maintenance};
+use gantry_model::{DurationMs, ReplicaId, ServiceId};
 
 use super::{Fixture, route, values};
 use crate::rig::{AccessLog, Rig};
@@ -233,4 +233,33 @@ fn a_client_chooses_neither_the_directory_of_a_page_nor_a_computed_header() {
     assert_eq!(fixture.send("GET /a", "x-user: root\r\n").body, "replica 1");
     assert_eq!(values(&fixture.received(), "x-user"), "");
     assert_eq!(fixture.send("GET /?/../../admin", "").body, UNAVAILABLE);
+}
+
+#[test]
+fn an_upload_from_before_the_maintenance_outlasts_a_change_of_its_rule() {
+    let fixture = Fixture::new();
+    let mut rule = fixture.rule("/", 1);
+    rule.body_buffer = Some(BODY_BUFFER_MEMORY);
+    fixture.apply(vec![rule]);
+    let mut client = fixture.rig.client();
+    let head = "PUT / HTTP/1.1\r\nhost: a.test\r\nexpect: 100-continue\r\ncontent-length: 2\r\n\r\n";
+    assert_eq!(client.request(head).expect("a response").status, 100);
+    start(&fixture, "shop", site("a.test"));
+    fixture.apply(vec![fixture.rule("/", 2)]);
+    assert_eq!(fixture.send("GET /", "").status, 503);
+    assert_eq!(client.request("ab").expect("a response").body, "replica 2");
+}
+
+#[test]
+fn the_access_log_has_the_replica_that_failed_and_an_incomplete_response() {
+    let log = AccessLog::new();
+    let fixture = logged(&log);
+    let mut impatient = fixture.rule("/never", 1);
+    impatient.timeout = DurationMs(50);
+    fixture.apply(vec![impatient, fixture.rule("/", 2)]);
+    assert_eq!(fixture.send("GET /never", "").status, 504);
+    log.until_contains(&format!(r#""replica":"{}","attempts":1,"error":"timed"#, ReplicaId(1)));
+    let mut client = fixture.rig.client();
+    client.send("GET /truncated HTTP/1.1\r\nhost: a.test\r\n\r\n");
+    log.until_contains(r#""error":"the response is incomplete"#);
 }

@@ -5,7 +5,7 @@ use gantry_model::net::CidrError;
 /// The error for a definition or an option.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The provider lacks the name. The text says where to define it.
+    /// The provider lacks the name. The text specifies where to define it.
     #[error("it is not defined: {0}")]
     Undefined(&'static str),
     /// The name has several definitions.

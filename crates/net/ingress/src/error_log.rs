@@ -1,4 +1,4 @@
-//! Writes why the ingress has answered with an error to its own log, because the client is not told and the access log is optional.
+//! Writes why the ingress has answered with an error to its own log, because the response omits that and the access log is optional.
 //!
 //! **Invariant:** the number of lines does not grow with the number of requests or rules. No line has a path, which may be a secret.
 

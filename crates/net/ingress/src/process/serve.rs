@@ -29,7 +29,7 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a poll for demand stays open. The agent gives up on a call after 10 s.
 const DEMAND_POLL_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The size beyond which the log of the process starts anew. Clients can cause lines in it, and the runtime directory is memory.
+/// The size beyond which the log of the process starts again. Clients can cause lines in it, and the runtime directory is memory.
 const LOG_BYTES_MAX: i64 = 4 << 20;
 /// Interval between checks of that size.
 const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(60);

@@ -84,12 +84,7 @@ fn to_text(assessment: &Assessment) -> String {
         "needs changes"
     };
     let mut text = format!("{}: {verdict}\n", title(assessment));
-    text.extend(
-        assessment
-            .problems
-            .iter()
-            .map(|problem| format!("  problem: {problem}\n")),
-    );
+    text.extend(assessment.problems.iter().map(|error| format!("  problem: {error}\n")));
     text.extend(assessment.notes.iter().map(|note| format!("  note: {note}\n")));
     text
 }

@@ -1,9 +1,9 @@
 //! Starts to serve a stored Ingress during a write that does not change it, such as that of its class.
 //!
-//! The policy checks routes, so it has not seen an Ingress without one. The [record](document::record) of an Ingress therefore says
+//! The policy checks routes, so it has not seen an Ingress without one. The [record](document::record) of an Ingress therefore specifies
 //! whether it is *approved*: only administrators have written its spec and its settings.
 //!
-//! **Invariant:** an adopted Ingress that is not approved gets only what an editor can assign, whoever causes the adoption.
+//! **Invariant:** an adopted Ingress that is not approved gets only what an editor can assign, whichever user causes the adoption.
 
 use std::collections::BTreeMap;
 

@@ -16,6 +16,7 @@ mod rules;
 mod settings;
 mod snippet;
 mod traefik;
+mod traefik_objects;
 mod unread;
 
 use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
@@ -31,7 +32,7 @@ use super::{changes_addresses, entry, has_written_addresses, keep_written_addres
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document};
 
 pub(crate) use protections::secrets;
-pub(crate) use traefik::{TraefikObjects, is_traefik_type};
+pub(crate) use traefik_objects::{TraefikObjects, is_traefik_type};
 
 pub(crate) struct Ingresses;
 

@@ -156,7 +156,7 @@ fn served_class(ingress: &Value, classes: &[&Value], assessment: &mut Assessment
         None => named.unwrap_or(BUILT_IN).contains(class),
     });
     let served = replaced.map_or(BUILT_IN, |(_, class)| class);
-    let problem = match (named, controller) {
+    let error = match (named, controller) {
         (_, Some(controller)) if replaced.is_none() => {
             format!(
                 "the built-in ingress does not have the defaults of {controller}: run that controller, or use the class {served:?}"
@@ -169,7 +169,7 @@ fn served_class(ingress: &Value, classes: &[&Value], assessment: &mut Assessment
         (None, _) if served != BUILT_IN => format!("set it to {served:?} to keep the behavior of the default class"),
         _ => return served,
     };
-    assessment.problems.push(format!("spec.ingressClassName: {problem}"));
+    assessment.problems.push(format!("spec.ingressClassName: {error}"));
     served
 }
 
@@ -179,7 +179,7 @@ fn note_harmless(ingress: &Value, assessment: &mut Assessment) {
         if let Ok(Some(warning)) = unread::check(&key, value.trim())
             && assessment.problems.contains(&warning)
         {
-            assessment.problems.retain(|problem| *problem != warning);
+            assessment.problems.retain(|error| *error != warning);
             assessment.notes.push(warning);
         }
     }

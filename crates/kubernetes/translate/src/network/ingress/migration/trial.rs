@@ -13,7 +13,7 @@ use gantry_state::{Op, State, Transaction};
 use serde_json::{Value, json};
 
 use super::Assessment;
-use crate::network::ingress::traefik::is_translated;
+use crate::network::ingress::traefik_objects::is_translated;
 use crate::{Write, document, namespaces, status_of, uid, verbs};
 
 /// Maximum number of writes for one Ingress, each of which finds one more problem.
@@ -75,9 +75,9 @@ impl Trial {
             }
             let refused = ingress.clone();
             for cause in causes {
-                let problem = format!("{}: {}", cause.text("field"), cause.text("message"));
-                if !assessment.problems.contains(&problem) {
-                    assessment.problems.push(problem);
+                let error = format!("{}: {}", cause.text("field"), cause.text("message"));
+                if !assessment.problems.contains(&error) {
+                    assessment.problems.push(error);
                 }
                 discard_field(&mut ingress, cause.text("field"));
             }

@@ -12,7 +12,6 @@ mod priority;
 mod resources;
 mod router;
 mod service;
-mod writes;
 
 use std::collections::BTreeMap;
 
@@ -21,12 +20,11 @@ use serde_json::Value;
 use super::annotations::TRAEFIK_PREFIX as PREFIX;
 
 pub(super) use priority::check_priorities;
-pub(super) use resources::Resources;
+pub(super) use resources::{MIDDLEWARES, PROVIDER, Resources, TRANSPORTS};
 pub(super) use router::{Router, is_for_traefik};
-pub(crate) use writes::{TraefikObjects, is_traefik_type, is_translated};
 
 /// Returns Traefik's annotations of an object that are not empty. As in Traefik, the case of a name after [`PREFIX`] does not count.
-fn annotations(object: &Value) -> BTreeMap<String, &str> {
+pub(super) fn annotations(object: &Value) -> BTreeMap<String, &str> {
     let all = object["metadata"]["annotations"].as_object().into_iter().flatten();
     let own =
         all.filter_map(|(key, value)| Some((key.strip_prefix(PREFIX)?.to_ascii_lowercase(), value.as_str()?.trim())));

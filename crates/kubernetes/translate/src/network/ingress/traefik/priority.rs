@@ -1,4 +1,4 @@
-//! `router.priority`. The more specific rule always wins, so a priority that says otherwise is reported.
+//! `router.priority`. The more specific rule always wins, so a priority that contradicts that is reported.
 
 use std::collections::BTreeSet;
 

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use gantry_kube_objects::Json;
+use gantry_kube_objects::{Json, KubeKind};
 use gantry_model::Name;
 use gantry_model::resource::{GenericType, Kind, ResourceKey, Spec, TRAEFIK_GROUP};
 use gantry_model::spec::{BackendRef, SecretRef, WeightedBackend};
@@ -14,9 +14,9 @@ use serde_json::Value;
 use crate::Write;
 use crate::network::ingress::protections::service_of;
 
-pub(super) const MIDDLEWARES: &str = "middlewares";
-pub(super) const TRANSPORTS: &str = "serverstransports";
-pub(super) const PROVIDER: &str = "@kubernetescrd";
+pub(crate) const MIDDLEWARES: &str = "middlewares";
+pub(crate) const TRANSPORTS: &str = "serverstransports";
+pub(crate) const PROVIDER: &str = "@kubernetescrd";
 
 /// Maximum size of an object, in bytes, which is parsed for each Ingress that uses it. kubectl stores a second copy of the spec.
 const OBJECT_BYTES_MAX: usize = 128 << 10;
@@ -45,7 +45,7 @@ impl<'a> Resources<'a> {
         }
     }
 
-    pub(super) fn load(&self, key: &ResourceKey) -> Result<Option<Definition>, ConfigError> {
+    pub(crate) fn load(&self, key: &ResourceKey) -> Result<Option<Definition>, ConfigError> {
         let Some(Spec::Generic(stored)) = self.state.resource(key).map(|stored| &stored.spec) else {
             return Ok(None);
         };
@@ -105,7 +105,9 @@ impl Provider for Resources<'_> {
 
     fn page_service(&self, options: &mut Options) -> Result<WeightedBackend, ConfigError> {
         self.check_namespace(&options.text("service.namespace").unwrap_or_default())?;
-        let is_service = options.text("service.kind").is_none_or(|kind| kind == "Service");
+        let is_service = options
+            .text("service.kind")
+            .is_none_or(|kind| kind == KubeKind::Service.as_str());
         let name = Name::new(options.required("service.name")?);
         match (name, options.required("service.port")?.parse::<u16>()) {
             (Ok(name), Ok(port)) if is_service => Ok(BackendRef::named(name, port).into()),

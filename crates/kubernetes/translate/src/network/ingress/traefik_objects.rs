@@ -9,9 +9,7 @@ use gantry_state::State;
 use gantry_traefik::{Definition, apply_middlewares};
 use serde_json::Value;
 
-use super::annotations;
-use super::priority::check_priorities;
-use super::resources::{MIDDLEWARES, PROVIDER, Resources, TRANSPORTS};
+use super::traefik::{MIDDLEWARES, PROVIDER, Resources, TRANSPORTS, annotations, check_priorities};
 use crate::data::may_get;
 use crate::network::ingress::canary::is_canary;
 use crate::network::ingress::protections::service_of;

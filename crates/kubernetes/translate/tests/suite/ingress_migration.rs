@@ -173,3 +173,18 @@ fn a_router_that_relies_on_the_certificate_of_traefik_is_reported() {
     );
     assert_problems(&assess(&[web])[0], &["--default-tls"]);
 }
+
+#[test]
+fn an_annotation_for_the_whole_host_must_be_repeated_in_other_namespaces() {
+    let protection = ("denylist-source-range", "192.0.2.0/24");
+    for annotation in [("server-alias", "b.test"), ("use-regex", "true")] {
+        let web = ingress("shop", "web", &[annotation]);
+        let admin = ingress("team", "admin", &[protection]);
+        assert_problems(&assess(&[web.clone(), admin.clone()])[1], &[annotation.0]);
+        assert_problems(&assess(&[admin, web.clone()])[0], &[annotation.0]);
+        assert_problems(
+            &assess(&[web, ingress("team", "admin", &[protection, annotation])])[1],
+            &[],
+        );
+    }
+}

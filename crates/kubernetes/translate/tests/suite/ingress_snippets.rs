@@ -304,3 +304,93 @@ fn aliases_cannot_multiply_the_settings_without_bound() {
     let refusal = try_apply(&mut Cluster::new(), "web", "/", &[("server-alias", aliases.as_str())]);
     assert_refused(refusal, 422, "too many hosts and paths");
 }
+
+const DENIED: (&str, &str) = ("denylist-source-range", "192.0.2.0/24");
+
+/// Applies `web` for `/` and `other` for `/admin`, in both orders, and before their class is served.
+fn in_each_order(web: (&str, &str), other: (&str, &str)) -> Vec<Cluster> {
+    let mut ingresses = [("web", "/", web), ("other", "/admin", other)];
+    let mut clusters = Vec::new();
+    for is_adopted in [false, false, true] {
+        let mut cluster = Cluster::new();
+        if is_adopted {
+            cluster.apply("IngressClass/nginx", "spec: {controller: k8s.io/ingress-nginx}");
+        }
+        ingresses.reverse();
+        for (name, path, annotation) in ingresses {
+            assert_eq!(try_apply(&mut cluster, name, path, &[annotation]), Ok(()));
+        }
+        if is_adopted {
+            cluster.delete("IngressClass/nginx");
+            cluster.apply("IngressClass/nginx", "spec: {controller: gantry.io/ingress}");
+        }
+        clusters.push(cluster);
+    }
+    clusters
+}
+
+#[test]
+fn an_alias_covers_all_ingresses_of_its_host() {
+    let protected_hosts = |cluster: &Cluster| {
+        let protected = rules(cluster)
+            .into_iter()
+            .filter(|rule| !rule.protections.deny.is_empty());
+        Vec::from_iter(protected.map(|rule| rule.host.to_string()))
+    };
+    for protection in [DENIED, ("server-snippet", "location /secret { deny all; }")] {
+        for mut cluster in in_each_order(("server-alias", "b.test"), protection) {
+            assert_eq!(protected_hosts(&cluster), ["a.test", "b.test"]);
+            assert_eq!(
+                try_apply(&mut cluster, "web", "/", &[("server-alias", "c.test")]),
+                Ok(())
+            );
+            assert_eq!(protected_hosts(&cluster), ["a.test", "c.test"]);
+            cluster.delete("Ingress/web");
+            assert_eq!(protected_hosts(&cluster), ["a.test"]);
+        }
+    }
+}
+
+#[test]
+fn expressions_apply_to_all_ingresses_of_their_host() {
+    let exact = "spec: {rules: [{host: a.test, http: {paths: [{path: /admin, pathType: Exact, \
+                 backend: {service: {name: other, port: {number: 80}}}}]}}]}";
+    for annotation in [("use-regex", "true"), ("rewrite-target", "/app")] {
+        for mut cluster in in_each_order(annotation, DENIED) {
+            assert_eq!(outcome(rules(&cluster), "/ADMIN.php"), "403");
+            cluster.apply("Ingress/other", exact);
+            assert_eq!(outcome(rules(&cluster), "/ADMIN.php"), "403");
+            assert_eq!(try_apply(&mut cluster, "web", "/", &[(annotation.0, "")]), Ok(()));
+            assert_eq!(outcome(rules(&cluster), "/ADMIN.php"), "/ADMIN.php");
+        }
+    }
+}
+
+#[test]
+fn the_headers_of_a_server_snippet_apply_once_to_each_ingress_of_its_host() {
+    let snippet = ("server-snippet", "add_header X-A 1; proxy_hide_header X-B;");
+    for other in [DENIED, snippet] {
+        for cluster in in_each_order(snippet, other) {
+            let counts = rules(&cluster).into_iter().map(|rule| {
+                (
+                    rule.filters.computed_headers.len(),
+                    rule.backends[0].response_headers.remove.len(),
+                )
+            });
+            assert_eq!(Vec::from_iter(counts), [(1, 1), (1, 1)]);
+        }
+    }
+}
+
+#[test]
+fn an_https_backend_needs_the_secret_that_its_host_has() {
+    let mut cluster = Cluster::new();
+    let both = [("backend-protocol", "HTTPS"), ("proxy-ssl-secret", "client")];
+    assert_eq!(try_apply(&mut cluster, "web", "/", &both), Ok(()));
+    assert_refused(
+        try_apply(&mut cluster, "other", "/a", &both[..1]),
+        422,
+        "proxy-ssl-secret",
+    );
+    assert_eq!(try_apply(&mut cluster, "other", "/a", &both), Ok(()));
+}

@@ -7,6 +7,7 @@ mod annotations;
 mod canary;
 mod closed;
 mod compression;
+mod hosts;
 mod https;
 pub mod migration;
 mod overridden;
@@ -86,6 +87,7 @@ impl Handler for Ingresses {
             new,
             ..
         } = put;
+        let before = write.state().clone();
         let mut ingress = new.clone();
         if old.is_none() {
             set_default_class(write.state(), &mut ingress);
@@ -107,6 +109,15 @@ impl Handler for Ingresses {
             for version in old.into_iter().chain([&ingress]) {
                 follow_canary(write, version)?;
             }
+            follow_hosts(write, &before, old, &ingress)?;
+            let is_changed = old.is_none_or(|old| !adoption::has_same_settings(old, &ingress));
+            for difference in hosts::differences(write.state(), &ingress) {
+                if difference.is_unsafe && is_changed {
+                    let error = FieldError::forbidden("spec.rules", difference.message);
+                    return Err(Status::invalid(resource, ingress.text("metadata.name"), &[error]));
+                }
+                write.warn(format!("spec.rules: {}", difference.message));
+            }
             traefik::check_priorities(write, ingress.text("metadata.namespace"))?;
         }
         Ok(())
@@ -119,8 +130,10 @@ impl Handler for Ingresses {
         old: &Value,
         options: &DeleteOptions,
     ) -> Result<(), Status> {
+        let before = write.state().clone();
         document::delete(write, resource, old, options)?;
         route_of(&ObjectKey::of(old)).release(write)?;
+        follow_hosts(write, &before, None, old)?;
         follow_canary(write, old)
     }
 }
@@ -156,13 +169,59 @@ pub(crate) fn follow_class(write: &mut Write<'_>, class: &str) -> Result<(), Sta
         let key = ObjectKey::of(&ingress);
         let is_served = route_of(&key).stored(write.state()).is_some();
         if named_class(&ingress) == Some(class) && is_served == foreign_class(write.state(), &ingress).is_some() {
-            let warnings = adoption::adopt(write, &ingress)?;
+            let before = write.state().clone();
+            let mut warnings = adoption::adopt(write, &ingress)?;
+            for sibling in outdated_siblings(write, &before, None, &ingress) {
+                // The loop gets to those that lose their routes.
+                if foreign_class(write.state(), &sibling).is_none() {
+                    for warning in adoption::adopt(write, &sibling)? {
+                        write.warn(format!(
+                            "Ingress {}/{}: {warning}",
+                            key.namespace,
+                            sibling.text("metadata.name")
+                        ));
+                    }
+                }
+            }
+            let differences = hosts::differences(write.state(), &ingress);
+            warnings.extend(differences.into_iter().map(|difference| difference.message));
             for warning in warnings.into_iter().filter(|_| !is_served) {
                 write.warn(format!("Ingress {}/{}: {warning}", key.namespace, key.name));
             }
         }
     }
     Ok(())
+}
+
+/// Updates the routes that inherit from an Ingress that has just been written or deleted.
+fn follow_hosts(write: &mut Write<'_>, before: &State, old: Option<&Value>, ingress: &Value) -> Result<(), Status> {
+    for sibling in outdated_siblings(write, before, old, ingress) {
+        refresh(write, &sibling)?;
+    }
+    Ok(())
+}
+
+/// Returns the other Ingresses of the namespace on the hosts for which an Ingress has changed what they inherit.
+fn outdated_siblings(write: &mut Write<'_>, before: &State, old: Option<&Value>, ingress: &Value) -> Vec<Value> {
+    let own = ObjectKey::of(ingress);
+    let mut names = hosts::names(ingress);
+    names.extend(old.into_iter().flat_map(hosts::names));
+    let is_neighbor = |key: &ObjectKey| key.namespace == own.namespace;
+    let earlier = hosts::merged(before, &names, is_neighbor);
+    let current = hosts::merged(write.state(), &names, is_neighbor);
+    // The Ingress with the oldest headers inherits the next ones.
+    let own_earlier = hosts::merged(before, &names, |key| *key == own);
+    let own_current = hosts::merged(write.state(), &names, |key| *key == own);
+    names.retain(|host| earlier[host] != current[host] || own_earlier[host].headers != own_current[host].headers);
+    // Helm creates the Ingresses of a chart concurrently.
+    if !names.is_empty() || settings::has_nginx_class(ingress) || annotations::Annotations::of(ingress).has_any() {
+        write.depend_on_all(ResourceType::named(KubeKind::Ingress), &own.namespace);
+    }
+    let state = write.state();
+    let keys = hosts::ingresses(state, &names).into_iter();
+    keys.filter(|key| is_neighbor(key) && *key != own)
+        .filter_map(|key| document::read(state, KubeKind::Ingress, &key.namespace, &key.name))
+        .collect()
 }
 
 /// If an Ingress is or was a canary, updates the routes of those with the same host and path.

@@ -12,10 +12,11 @@ use gantry_model::spec::{
     RegexScope, SecretRef, UpstreamProtocol, UrlRedirect, WeightedBackend, challenge_token, compile_regex,
 };
 use gantry_state::State;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::annotations::PREFIX;
 use super::canary::Canary;
+use super::hosts::{self, HostSettings, Hosts};
 use super::https;
 use super::settings::{Settings, URL_PARTS, has_nginx_class};
 use super::snippet::PRIORITY_REGEX;
@@ -38,7 +39,7 @@ const RULES_BYTES_MAX: usize = 32 << 20;
 const CERTIFICATE_PATH: &str = "/.well-known/gantry-certificate";
 
 /// The characters that make an `ImplementationSpecific` path a regular expression without an annotation. ingress-nginx also applies the
-/// annotation of another Ingress with the same host.
+/// annotation of an Ingress in another namespace.
 const REGEX_OPERATORS: [char; 7] = ['*', '(', '[', '$', '?', '|', '\\'];
 
 /// Returns the rules of an Ingress, and the warnings.
@@ -50,6 +51,9 @@ pub(super) fn translate(
 ) -> Result<(Vec<IngressRule>, Vec<String>), FieldError> {
     let (mut settings, warnings) = Settings::read(ingress)?;
     let router = Router::read(resources, ingress, &mut settings.template)?;
+    let shared = hosts::of(state, ingress);
+    let inherited = shared.values().filter_map(|host| Some(host.headers.as_ref()?.bytes));
+    let bytes = rule_bytes(ingress, &settings.template) + inherited.max().unwrap_or(0);
     let mut translation = Translation {
         state,
         ingress,
@@ -58,12 +62,12 @@ pub(super) fn translate(
         canaries,
         listed_hosts: listed_hosts(ingress),
         h2c_ports: BTreeMap::new(),
-        claims_left: RULES_BYTES_MAX / rule_bytes(ingress, &settings.template),
+        claims_left: RULES_BYTES_MAX / bytes,
         routed: BTreeSet::new(),
         rules: Vec::new(),
         warnings,
     };
-    translation.run()?;
+    translation.run(&shared)?;
     settings.pages.apply(state, ingress, &mut translation.rules);
     if !has_nginx_class(ingress) {
         translation.router.apply_services(resources, &mut translation.rules)?;
@@ -130,6 +134,15 @@ enum PathError {
     NotAUrlPath,
 }
 
+/// Why the paths of a rule are added. An earlier pass keeps its hosts and paths.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    Listed,
+    Alias,
+    /// On a host with expressions, ingress-nginx reads an `Exact` path as one too, so its protections cover more.
+    Widened,
+}
+
 struct Translation<'a> {
     state: &'a State,
     ingress: &'a Value,
@@ -148,10 +161,10 @@ struct Translation<'a> {
 }
 
 impl Translation<'_> {
-    fn run(&mut self) -> Result<(), FieldError> {
+    fn run(&mut self, shared: &Hosts) -> Result<(), FieldError> {
         let ingress = self.ingress;
-        let settings = self.settings;
         let mut hosts = BTreeSet::new();
+        let mut listed = Vec::new();
         for (index, rule) in ingress.items("spec.rules").iter().enumerate() {
             let own: HostPattern = match rule.text("host") {
                 "" => HostPattern::Any,
@@ -159,16 +172,21 @@ impl Translation<'_> {
                     .parse()
                     .map_err(|error| FieldError::invalid(format!("spec.rules[{index}].host"), &rule["host"], error))?,
             };
-            // The aliases belong to the first host.
-            let is_first = rule["host"] == ingress["spec"]["rules"][0]["host"];
-            let aliases = settings.aliases.iter().filter(|alias| is_first && **alias != own);
-            for host in [&own].into_iter().chain(aliases) {
-                hosts.insert(host.clone());
-                self.add_app_root(host)?;
-                for (position, path) in rule.items("http.paths").iter().enumerate() {
-                    let at = format!("spec.rules[{index}].http.paths[{position}]");
-                    self.add_path(&at, host, rule, path)?;
-                }
+            let shared = &shared[&own];
+            self.add_paths(index, &own, shared, Pass::Listed)?;
+            hosts.insert(own.clone());
+            listed.push((index, own, shared));
+        }
+        for (index, own, shared) in &listed {
+            for alias in shared.aliases.iter().filter(|alias| *alias != own) {
+                hosts.insert(alias.clone());
+                self.add_paths(*index, alias, shared, Pass::Alias)?;
+            }
+        }
+        let is_restricted = hosts::is_restricted(&self.settings.template);
+        for (index, own, shared) in listed.iter().filter(|(.., shared)| is_restricted && shared.uses_regex) {
+            for host in [own].into_iter().chain(&shared.aliases) {
+                self.add_paths(*index, host, shared, Pass::Widened)?;
             }
         }
         if hosts.is_empty() {
@@ -222,13 +240,18 @@ impl Translation<'_> {
         Ok(())
     }
 
-    /// Returns a rule without backends, or `None` if an earlier one has the host and path.
-    fn claim(&mut self, host: &HostPattern, path: PathPattern) -> Result<Option<IngressRule>, FieldError> {
+    fn charge(&mut self) -> Result<(), FieldError> {
         if self.claims_left == 0 {
             let reason = "has too many hosts and paths for the size of its settings: split the Ingress";
             return Err(FieldError::forbidden("spec.rules", reason));
         }
         self.claims_left -= 1;
+        Ok(())
+    }
+
+    /// Returns a rule without backends, or `None` if an earlier one has the host and path.
+    fn claim(&mut self, host: &HostPattern, path: PathPattern) -> Result<Option<IngressRule>, FieldError> {
+        self.charge()?;
         if !self.routed.insert((host.clone(), path.clone())) {
             return Ok(None);
         }
@@ -245,16 +268,63 @@ impl Translation<'_> {
         Ok(Some(rule))
     }
 
-    fn add_path(&mut self, at: &str, host: &HostPattern, parent: &Value, path: &Value) -> Result<(), FieldError> {
+    /// Adds the paths of an entry of `spec.rules` to a host.
+    fn add_paths(
+        &mut self,
+        index: usize,
+        host: &HostPattern,
+        shared: &HostSettings,
+        pass: Pass,
+    ) -> Result<(), FieldError> {
+        let ingress = self.ingress;
+        let parent = &ingress.items("spec.rules")[index];
+        let paths = parent.items("http.paths");
+        if paths.is_empty() {
+            self.charge()?;
+        }
+        self.add_app_root(host)?;
+        let start = self.rules.len();
+        for (position, path) in paths.iter().enumerate() {
+            if pass == Pass::Widened && path.text("pathType") != "Exact" {
+                continue;
+            }
+            let at = format!("spec.rules[{index}].http.paths[{position}]");
+            let pattern = self.pattern_on_host(path, shared, pass);
+            let pattern = pattern.map_err(|error| FieldError::invalid(format!("{at}.path"), &path["path"], error))?;
+            if let Some(rule) = self.claim(host, pattern)? {
+                self.add_path(&at, rule, parent, path);
+            } else if pass == Pass::Listed {
+                self.warnings
+                    .push(format!("{at}: an earlier rule has the same host and path"));
+            }
+        }
+        if let Some(headers) = &shared.headers {
+            self.settings.snippets.inherit(headers, &mut self.rules[start..]);
+        }
+        Ok(())
+    }
+
+    /// A path must also be valid without the other Ingresses of its host, which may be deleted.
+    fn pattern_on_host(&self, path: &Value, shared: &HostSettings, pass: Pass) -> Result<PathPattern, PathError> {
+        let text = path.text("path");
+        let is_rewritten = self
+            .settings
+            .rewrite_target
+            .as_deref()
+            .is_some_and(|target| target != text);
+        let is_regex = self.settings.uses_regex || is_rewritten;
+        let alone = self.pattern(path, is_regex)?;
+        match pass {
+            _ if challenge_token(text).is_some() => Ok(alone),
+            Pass::Widened => self.pattern(&json!({"path": text, "pathType": "Prefix"}), true),
+            _ if shared.uses_regex && !is_regex => self.pattern(path, true),
+            Pass::Listed | Pass::Alias => Ok(alone),
+        }
+    }
+
+    fn add_path(&mut self, at: &str, mut rule: IngressRule, parent: &Value, path: &Value) {
         let text = path.text("path");
         let target = self.settings.rewrite_target.as_ref().filter(|target| *target != text);
-        let pattern = self.pattern(path, self.settings.uses_regex || target.is_some());
-        let pattern = pattern.map_err(|error| FieldError::invalid(format!("{at}.path"), &path["path"], error))?;
-        let Some(mut rule) = self.claim(host, pattern)? else {
-            self.warnings
-                .push(format!("{at}: an earlier rule has the same host and path"));
-            return Ok(());
-        };
         if let Some(target) = target {
             let expression = match &rule.path {
                 PathPattern::Regex(expression, _) => expression.as_str(),
@@ -293,7 +363,6 @@ impl Translation<'_> {
             }
             None => self.rules.push(rule),
         }
-        Ok(())
     }
 
     fn pattern(&self, path: &Value, is_regex: bool) -> Result<PathPattern, PathError> {

@@ -43,7 +43,6 @@ pub(super) struct Settings {
     pub(super) rewrite_target: Option<String>,
     pub(super) app_root: Option<String>,
     pub(super) pages: Pages,
-    pub(super) aliases: Vec<HostPattern>,
     /// Replaces the protocol of the Service's port.
     pub(super) protocol: Option<UpstreamProtocol>,
     pub(super) backend_tls: Option<Box<BackendTls>>,
@@ -83,6 +82,8 @@ impl Settings {
         }
         let (protocol, has_tls) = backend_protocol(&mut annotations)?;
         let backend_tls = (has_tls || passes_tls_through).then(|| backend_tls(&mut annotations));
+        // The settings of the host have the aliases.
+        annotations.list::<HostPattern>("server-alias")?;
         let settings = Self {
             template,
             snippets,
@@ -101,7 +102,6 @@ impl Settings {
                 false => Err(ValueError::RelativePath),
             })?,
             pages: Pages::read(&mut annotations)?,
-            aliases: annotations.list("server-alias")?.unwrap_or_default(),
             protocol,
             backend_tls: backend_tls.transpose()?.map(Box::new),
         };

@@ -20,9 +20,9 @@ pub(super) struct Block {
     /// From `proxy_set_header`.
     pub(super) proxy_headers: Vec<ComputedHeader>,
     /// From the directives that start with `more_`.
-    more_headers: Vec<ComputedHeader>,
+    pub(super) more_headers: Vec<ComputedHeader>,
     /// From `add_header`.
-    added_headers: Vec<ComputedHeader>,
+    pub(super) added_headers: Vec<ComputedHeader>,
     pub(super) hidden_headers: Vec<String>,
     pub(super) rewrites: Vec<ConditionalRewrite>,
     response: Option<DirectResponse>,

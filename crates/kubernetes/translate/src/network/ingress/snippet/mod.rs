@@ -40,9 +40,63 @@ pub(super) struct Snippets {
     pub(super) rules: Vec<IngressRule>,
     /// The headers to remove from the responses of backends.
     pub(super) hidden_headers: Vec<String>,
+    /// Those of the own `server-snippet`, which the template has.
+    server_headers: Option<ServerHeaders>,
+    has_added_headers: bool,
+}
+
+/// The changes of headers at the top of a `server-snippet`, which all paths of the host inherit.
+#[derive(PartialEq)]
+pub(super) struct ServerHeaders {
+    more: Vec<ComputedHeader>,
+    added: Vec<ComputedHeader>,
+    hidden: Vec<String>,
+    /// The memory of a copy.
+    pub(super) bytes: usize,
+}
+
+impl ServerHeaders {
+    /// Returns `None` if the snippet has none, or is invalid.
+    pub(super) fn read(snippet: &str) -> Option<Self> {
+        Self::of(&Server::read(snippet).ok()?.block)
+    }
+
+    fn of(block: &Block) -> Option<Self> {
+        let computed = block.more_headers.iter().chain(&block.added_headers);
+        let lengths = computed.map(|header| header.name.len() + header.value.len());
+        let lengths = lengths.chain(block.hidden_headers.iter().map(String::len));
+        block.changes_headers().then(|| Self {
+            more: block.more_headers.clone(),
+            added: block.added_headers.clone(),
+            hidden: block.hidden_headers.clone(),
+            bytes: lengths.map(|length| length + size_of::<ComputedHeader>()).sum(),
+        })
+    }
 }
 
 impl Snippets {
+    /// Gives rules the headers of their host. As in nginx, an own `add_header` or `proxy_hide_header` replaces the inherited ones.
+    pub(super) fn inherit(&self, headers: &ServerHeaders, rules: &mut [IngressRule]) {
+        if self.server_headers.as_ref() == Some(headers) {
+            return;
+        }
+        for rule in rules {
+            let added = headers.added.iter().filter(|_| !self.has_added_headers);
+            let all = headers.more.iter().chain(added).chain(&rule.filters.computed_headers);
+            let all = Vec::from_iter(all.cloned());
+            if all
+                .iter()
+                .any(|header| header.name.eq_ignore_ascii_case("strict-transport-security"))
+            {
+                rule.filters.hsts = None;
+            }
+            rule.filters.computed_headers = all;
+            for backend in rule.backends.iter_mut().filter(|_| self.hidden_headers.is_empty()) {
+                backend.response_headers.remove.clone_from(&headers.hidden);
+            }
+        }
+    }
+
     /// Reads the snippets. `template` already has the effects of the other annotations.
     pub(super) fn read(annotations: &mut Annotations<'_>, template: &mut IngressRule) -> Result<Self, FieldError> {
         if template.protections.forward.is_some()
@@ -73,6 +127,8 @@ impl Snippets {
         server.warn(annotations);
         Ok(Self {
             rules: server.rules(),
+            server_headers: ServerHeaders::of(&server.block),
+            has_added_headers: !(own.added_headers.is_empty() && server.block.added_headers.is_empty()),
             hidden_headers: if own.hidden_headers.is_empty() {
                 server.block.hidden_headers
             } else {
@@ -132,12 +188,6 @@ impl Server {
             annotations.warn(
                 SERVER,
                 "proxy_set_header has no effect here, as in ingress-nginx: move it to configuration-snippet",
-            );
-        }
-        if self.block.changes_headers() {
-            annotations.warn(
-                SERVER,
-                "changes only the headers of this Ingress: repeat that on other Ingresses of its hosts",
             );
         }
         for Location { line, block, .. } in &self.locations {

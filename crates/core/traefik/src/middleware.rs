@@ -108,7 +108,8 @@ impl Chain<'_> {
     fn apply(&mut self, name: &str) -> Result<Vec<String>, ConfigError> {
         let unread = self.provider.definition(Section::Middlewares, name)?;
         let kind = unread.keys().find_map(|key| key.split('.').next()).map(str::to_string);
-        let kind = kind.ok_or_else(|| ConfigError::MissingOption("an option".to_string()))?;
+        let kind =
+            kind.ok_or_else(|| ConfigError::MissingOption("a kind of middleware with its options".to_string()))?;
         let mut options = Options { kind, unread };
         if options.kind == "chain" {
             // A member without a provider has that of its chain.

@@ -23,7 +23,12 @@ pub fn flatten(tree: &Value) -> Result<Definition, ConfigError> {
     let mut definition = Definition::new();
     let mut bytes = 0;
     for (key, value) in tree.as_object().into_iter().flatten() {
+        let count = definition.len();
         add(&mut definition, &mut bytes, key, value)?;
+        // `plugin: {name: {}}` has no options, but must not vanish.
+        if definition.len() == count && key.eq_ignore_ascii_case("plugin") {
+            definition.insert("plugin".to_string(), "true".to_string());
+        }
     }
     Ok(definition)
 }

@@ -116,6 +116,8 @@ fn a_route_follows_its_middlewares_and_fails_without_one() {
     assert_eq!(rule(&cluster).unwrap().protections.allow.len(), 2);
     for (spec, reason) in [
         ("headers: {sslRedirect: always}", "sslredirect=always"),
+        ("plugin: {x: {}}", "no equivalent of plugin"),
+        ("plugin: {x: {}}", "\"lan\" is invalid"),
         ("plugin: {bouncer: {enabled: true}}", "no equivalent of plugin"),
         ("ipAllowList: {sourceRange: [], rejectStatusCode: 404}", "is missing"),
         ("chain: {middlewares: [{name: lan}]}", "shorten its chains"),

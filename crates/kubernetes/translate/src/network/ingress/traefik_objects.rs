@@ -1,7 +1,7 @@
 //! Stores Traefik's custom resources, and updates the routes that use them.
 
 use gantry_auth::{Attributes, Authorizer, Scope, resource, verb};
-use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
+use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_leader::admission::policy::is_privileged;
 use gantry_model::resource::{Kind, ResourceKey, TRAEFIK_GROUP};
 use gantry_model::spec::{DataKind, HostPattern, IngressRule, PathPattern};
@@ -50,7 +50,7 @@ impl Handler for TraefikObjects {
         let mut added = stored_options(write.state(), put.resource, &key);
         added.retain(|option, value| earlier.get(option) != Some(&*value));
         authorize(write, put.resource, &key, &added)?;
-        follow(write, &before, put.resource, &key.namespace)?;
+        follow(write, &before, put.resource, &key.namespace).map_err(|status| in_use(put.resource, &key, status))?;
         check_priorities(write, &key.namespace)
     }
 
@@ -68,6 +68,21 @@ impl Handler for TraefikObjects {
         }
         Ok(())
     }
+}
+
+/// Turns the refusal of an Ingress into that of the object whose write causes it.
+fn in_use(resource: &ResourceType, key: &ObjectKey, status: Status) -> Status {
+    if status.code != 422 {
+        return status;
+    }
+    let cause = status.details.items("causes").first();
+    let reason = cause.map_or(status.message.as_str(), |cause| cause.text("message"));
+    let reason = format!(
+        "Ingress {} uses it: {}",
+        status.details.text("name"),
+        reason.trim_start_matches("Forbidden: ")
+    );
+    Status::invalid(resource, &key.name, &[FieldError::forbidden("spec", reason)])
 }
 
 /// Returns the options of an object as the translation reads them, which ignores their case. It has none if it cannot be used.

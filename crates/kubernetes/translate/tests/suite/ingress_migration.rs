@@ -135,7 +135,7 @@ fn middlewares_are_read_and_ingress_routes_are_reported() {
         json!({"traefik.ingress.kubernetes.io/router.middlewares": "shop-strip@kubernetescrd"}),
     );
     let mut objects = vec![web];
-    assert_problems(&assess(&objects)[0], &["router.middlewares"]);
+    assert_problems(&assess(&objects)[0], &["kubectl get middlewares.traefik.io"]);
     objects.push(object(
         "traefik.io/v1alpha1",
         "Middleware",
@@ -187,4 +187,13 @@ fn an_annotation_for_the_whole_host_must_be_repeated_in_other_namespaces() {
             &[],
         );
     }
+}
+
+#[test]
+fn a_snippet_that_behaves_as_in_ingress_nginx_works_unchanged() {
+    let snippet =
+        "proxy_hide_header X-Powered-By; location = /robots.txt { allow all; } location ~ ^/data/ { deny all; }";
+    let found = assess(&[ingress("shop", "web", &[("server-snippet", snippet)])]);
+    assert_problems(&found[0], &[]);
+    assert!(found[0].notes.concat().contains("404"));
 }

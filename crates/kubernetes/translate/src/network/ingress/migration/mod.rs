@@ -18,6 +18,7 @@ use serde_json::Value;
 
 use self::trial::Trial;
 use super::rules::listed_hosts;
+use super::traefik::{CREATE_MIDDLEWARE, CREATE_TRANSPORT, MIDDLEWARES, TRANSPORTS};
 use super::{canary, service_names, unread};
 use crate::network::ingress_class::{BUILT_IN, CONTROLLER, NGINX, TRAEFIK, is_default, named_class};
 use crate::{ObjectKey, document};
@@ -98,6 +99,7 @@ pub fn assess(objects: &[Value]) -> Vec<Assessment> {
         ingress.set("spec.ingressClassName", class);
         trial.assess_ingress(ingress, &mut assessment);
         note_harmless(exported, &mut assessment);
+        suggest_exports(&mut assessment);
         if !canary::is_canary(exported) {
             check_shared_hosts(exported, &by_host, &mut assessment);
             for config_map in config_maps.iter().filter(|_| class == NGINX) {
@@ -181,6 +183,16 @@ fn note_harmless(ingress: &Value, assessment: &mut Assessment) {
         {
             assessment.problems.retain(|error| *error != warning);
             assessment.notes.push(warning);
+        }
+    }
+}
+
+/// Replaces the remedy for a missing object, which the other cluster probably has.
+fn suggest_exports(assessment: &mut Assessment) {
+    for (remedy, plural) in [(CREATE_MIDDLEWARE, MIDDLEWARES), (CREATE_TRANSPORT, TRANSPORTS)] {
+        let export = format!("add the output of `kubectl get {plural}.traefik.io -A -o yaml` to the export");
+        for message in &mut assessment.problems {
+            *message = message.replace(remedy, &export);
         }
     }
 }

@@ -25,6 +25,9 @@ use self::block::{ANY_PATH, Block, expression, header};
 use self::syntax::{Directive, SnippetError, parse};
 use super::annotations::Annotations;
 
+/// Part of each warning about something that ingress-nginx does too.
+pub(super) const AS_IN_NGINX: &str = "as in ingress-nginx";
+
 const SERVER: &str = "server-snippet";
 const CONFIGURATION: &str = "configuration-snippet";
 
@@ -187,13 +190,13 @@ impl Server {
         if !self.block.proxy_headers.is_empty() {
             annotations.warn(
                 SERVER,
-                "proxy_set_header has no effect here, as in ingress-nginx: move it to configuration-snippet",
+                &format!("proxy_set_header has no effect here, {AS_IN_NGINX}: move it to configuration-snippet"),
             );
         }
         for Location { line, block, .. } in &self.locations {
             if !block.has_return && !block.denies_all() && block.rewrites.is_empty() {
                 let text = format!(
-                    "line {line}: a location has no backend, so admitted clients get 404 as in ingress-nginx: to serve the path, \
+                    "line {line}: a location has no backend, so admitted clients get 404 {AS_IN_NGINX}: to serve the path, \
                      give it an Ingress of its own instead"
                 );
                 annotations.warn(SERVER, &text);

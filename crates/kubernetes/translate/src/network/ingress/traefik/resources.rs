@@ -18,6 +18,10 @@ pub(crate) const MIDDLEWARES: &str = "middlewares";
 pub(crate) const TRANSPORTS: &str = "serverstransports";
 pub(crate) const PROVIDER: &str = "@kubernetescrd";
 
+/// The remedies for missing objects.
+pub(crate) const CREATE_MIDDLEWARE: &str = "create the Middleware";
+pub(crate) const CREATE_TRANSPORT: &str = "create the ServersTransport";
+
 /// Maximum size of an object, in bytes, which is parsed for each Ingress that uses it. kubectl stores a second copy of the spec.
 const OBJECT_BYTES_MAX: usize = 128 << 10;
 
@@ -79,8 +83,8 @@ impl Provider for Resources<'_> {
             .and_then(|name| name.strip_prefix(self.namespace)?.strip_prefix('-'));
         let own = own.ok_or_else(|| ConfigError::Foreign(self.namespace.to_string()))?;
         let (plural, remedy) = match section {
-            Section::Middlewares => (MIDDLEWARES, "create the Middleware"),
-            Section::ServersTransports => (TRANSPORTS, "create the ServersTransport"),
+            Section::Middlewares => (MIDDLEWARES, CREATE_MIDDLEWARE),
+            Section::ServersTransports => (TRANSPORTS, CREATE_TRANSPORT),
         };
         let generic_type = GenericType {
             group: TRAEFIK_GROUP.into(),

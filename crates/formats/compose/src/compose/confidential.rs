@@ -68,10 +68,16 @@ pub(super) fn mark_configs(root: &Node, configs: &mut BTreeMap<Name, DataSpec>, 
 }
 
 /// Returns whether the entry of a config takes its content or a label from variables.
-pub(super) fn has_variables(entry: &Node, context: &Context<'_>) -> bool {
+fn has_variables(entry: &Node, context: &Context<'_>) -> bool {
     let mut texts = BTreeSet::new();
     for node in ["content", "labels"].into_iter().filter_map(|key| entry.get(key)) {
         context.confidential.collect(node, &mut texts);
     }
     entry.get("environment").is_some() || !texts.is_empty()
+}
+
+/// Like [`has_variables`], but a variable that is not set counts too.
+pub(super) fn refers_to_variables(entry: &Node, context: &Context<'_>) -> bool {
+    let mut nodes = ["content", "labels"].into_iter().filter_map(|key| entry.get(key));
+    has_variables(entry, context) || nodes.any(|node| context.confidential.has_reference(node))
 }

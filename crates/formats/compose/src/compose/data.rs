@@ -93,10 +93,10 @@ pub(super) fn config_text(at: &Cursor<'_>, context: &Context<'_>) -> Option<Stri
         );
         return None;
     }
-    if super::confidential::has_variables(entry.node, context) {
+    if super::confidential::refers_to_variables(entry.node, context) {
         at.error_with(
             format!("config '{source}' is confidential because it uses variables, but every viewer could read it here"),
-            "give it a `file`, or `content` without variables",
+            "give it a `file`, or `content` without variables: $$ is a literal $",
         );
         return None;
     }

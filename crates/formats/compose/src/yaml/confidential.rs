@@ -13,9 +13,25 @@ pub(crate) struct Confidential {
     texts: RefCell<BTreeMap<Position, BTreeSet<String>>>,
     /// The variables that are only a part of a scalar, as `NAME=VALUE`. The name shows whether a plain word is a credential.
     parts: RefCell<BTreeMap<Position, BTreeSet<String>>>,
+    /// The scalars that refer to a variable, whether or not it is set.
+    references: RefCell<BTreeSet<Position>>,
 }
 
 impl Confidential {
+    /// Records that a scalar refers to a variable.
+    pub fn add_reference(&self, place: Position) {
+        self.references.borrow_mut().insert(place);
+    }
+
+    /// Returns whether a subtree refers to a variable, so that another environment may make it confidential.
+    pub fn has_reference(&self, node: &Node) -> bool {
+        match &node.value {
+            Value::Null | Value::Scalar(_) => self.references.borrow().contains(&node.place),
+            Value::List(items) => items.iter().any(|item| self.has_reference(item)),
+            Value::Map(entries) => entries.iter().any(|entry| self.has_reference(&entry.value)),
+        }
+    }
+
     /// Records a text.
     pub fn add(&self, place: Position, text: &str) {
         if !text.is_empty() {

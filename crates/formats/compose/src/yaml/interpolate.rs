@@ -136,6 +136,9 @@ impl Rewriter<'_> {
                         self.sink.error(&site, message, None);
                         return;
                     }
+                    if !substituted.is_empty() || text != written.replace("$$", "$") {
+                        self.confidential.add_reference(place);
+                    }
                     if !substituted.is_empty() {
                         self.confidential.add_interpolated(place, written, &text);
                     }

@@ -462,6 +462,16 @@ fn a_confidential_config_is_no_error_page() {
 }
 
 #[test]
+fn an_error_page_cannot_use_a_variable_that_is_not_set_yet() {
+    let service = "{image: i, x-gantry: {ingress: {host: a.test, port: 80, error_pages: {config: page}}}}";
+    for (content, is_refused) in [("${UNSET:-1}", true), ("$${UNSET:-1} costs $5", false)] {
+        let text = format!("services: {{a: {service}}}\nconfigs: {{page: {{content: '{content}'}}}}\n");
+        let diagnostics: String = load_texts(&[&text]).diagnostics.iter().map(line).collect();
+        assert_eq!(diagnostics.contains("uses variables"), is_refused, "{diagnostics}");
+    }
+}
+
+#[test]
 fn error_pages_come_from_a_config_or_a_service() {
     let load = |keys: &str| {
         let service = format!("{{image: i, x-gantry: {{ingress: {{host: a.test, port: 80, {keys}}}}}}}");

@@ -394,3 +394,11 @@ fn an_https_backend_needs_the_secret_that_its_host_has() {
     );
     assert_eq!(try_apply(&mut cluster, "other", "/a", &both), Ok(()));
 }
+
+#[test]
+fn an_alias_without_paths_is_reported() {
+    let mut cluster = Cluster::new();
+    let ingress = "{metadata: {annotations: {nginx.ingress.kubernetes.io/server-alias: b.test}}, spec: {rules: [{host: a.test}]}}";
+    cluster.apply("Ingress/web", ingress);
+    cluster.assert_warned("no effect without a path");
+}

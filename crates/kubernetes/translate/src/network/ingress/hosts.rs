@@ -161,6 +161,15 @@ pub(super) fn of(state: &State, ingress: &Value) -> Hosts {
     hosts
 }
 
+/// Returns whether an Ingress sets something for a host or alias that it has no rule for, so that no other inherits it.
+pub(super) fn has_unserved_settings(ingress: &Value, rules: &[IngressRule]) -> bool {
+    let served = BTreeSet::from_iter(rules.iter().map(|rule| &rule.host));
+    declared(ingress).iter().any(|(host, settings)| {
+        (settings.headers.is_some() && !served.contains(host))
+            || settings.aliases.iter().any(|alias| !served.contains(alias))
+    })
+}
+
 type RulesByHost<'a> = BTreeMap<&'a HostPattern, Vec<&'a IngressRule>>;
 
 /// Returns the stored rules of an Ingress, unless it was written for Traefik.

@@ -81,6 +81,11 @@ pub(super) fn translate(
         let warning = "spec.tls: gantry.io/acme has no effect: list a rule's host in an entry without a secretName";
         translation.warnings.push(warning.to_string());
     }
+    if hosts::has_unserved_settings(ingress, &translation.rules) {
+        let warning = "spec.rules: server-alias and the headers of server-snippet have no effect without a path for the host: \
+                       move them to an Ingress that has one";
+        translation.warnings.push(warning.to_string());
+    }
     let doubts = BTreeSet::from_iter(translation.rules.iter().flat_map(IngressRule::warnings));
     let describe = |(warning, remedy): (String, &str)| format!("spec.rules: {warning}: {remedy}");
     translation.warnings.extend(doubts.into_iter().map(describe));

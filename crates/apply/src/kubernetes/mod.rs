@@ -9,7 +9,7 @@ mod report;
 mod session;
 
 use gantry_kube_objects::decode::yaml_documents;
-pub use gantry_kube_translate::network::migration;
+pub use gantry_kube_translate::migration;
 
 pub use self::change::Change;
 pub use self::objects::{Object, WORKLOADS, parse, validate};

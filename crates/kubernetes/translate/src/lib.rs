@@ -24,6 +24,7 @@ mod input;
 pub mod leases;
 mod lengths;
 mod messages;
+pub mod migration;
 pub mod namespaces;
 pub mod network;
 mod node_terms;

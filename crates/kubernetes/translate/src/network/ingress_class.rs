@@ -10,11 +10,11 @@ use crate::{Object, document, uid};
 /// The name of the built-in class.
 pub(crate) const BUILT_IN: &str = "gantry";
 /// The usual class of ingress-nginx, which is served unless an IngressClass gives it to another controller.
-pub(super) const NGINX: &str = "nginx";
+pub(crate) const NGINX: &str = "nginx";
 /// The class of Traefik on k3s, which is served like [`NGINX`].
-pub(super) const TRAEFIK: &str = "traefik";
+pub(crate) const TRAEFIK: &str = "traefik";
 /// The controller of the classes that the built-in ingress serves.
-pub(super) const CONTROLLER: &str = "gantry.io/ingress";
+pub(crate) const CONTROLLER: &str = "gantry.io/ingress";
 const ANNOTATION_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 
 /// Gives a new Ingress without a class the newest stored default class, like the admission plugin DefaultIngressClass.
@@ -29,12 +29,12 @@ pub(super) fn set_default_class(state: &State, ingress: &mut Value) {
     }
 }
 
-pub(super) fn named_class(ingress: &Value) -> Option<&str> {
+pub(crate) fn named_class(ingress: &Value) -> Option<&str> {
     let annotation = &ingress["metadata"]["annotations"]["kubernetes.io/ingress.class"];
     ingress.at("spec.ingressClassName").as_str().or(annotation.as_str())
 }
 
-pub(super) fn is_default(class: &Value) -> bool {
+pub(crate) fn is_default(class: &Value) -> bool {
     class["metadata"]["annotations"][ANNOTATION_DEFAULT] == "true"
 }
 

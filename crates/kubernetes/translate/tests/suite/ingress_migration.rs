@@ -1,7 +1,7 @@
 //! The assessment of the Ingresses of another cluster.
 
 use gantry_kube_objects::Json;
-use gantry_kube_translate::network::migration::{Assessment, assess, is_export};
+use gantry_kube_translate::migration::{Assessment, assess, is_export};
 use serde_json::{Value, json};
 
 /// Returns an Ingress of class `nginx` for `shop.test/NAME`, as kubectl prints it.

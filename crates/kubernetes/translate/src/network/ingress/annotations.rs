@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::unread;
 
-pub(super) const PREFIX: &str = "nginx.ingress.kubernetes.io/";
+pub(crate) const PREFIX: &str = "nginx.ingress.kubernetes.io/";
 /// The prefix of the annotations that `Router` reads or refuses.
 pub(super) const TRAEFIK_PREFIX: &str = "traefik.ingress.kubernetes.io/";
 
@@ -21,7 +21,7 @@ pub(super) const TRAEFIK_PREFIX: &str = "traefik.ingress.kubernetes.io/";
 pub(super) struct Annotations<'a> {
     ingress: &'a Value,
     unread: BTreeMap<&'a str, &'a str>,
-    warnings: Vec<String>,
+    pub(super) warnings: Vec<String>,
 }
 
 impl<'a> Annotations<'a> {

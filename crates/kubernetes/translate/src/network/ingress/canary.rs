@@ -23,7 +23,7 @@ pub(super) struct Canary<'a> {
     weight_total: u32,
 }
 
-pub(super) fn is_canary(ingress: &Value) -> bool {
+pub(crate) fn is_canary(ingress: &Value) -> bool {
     boolean(ingress["metadata"]["annotations"][KEY].text("").trim()) == Some(true)
 }
 

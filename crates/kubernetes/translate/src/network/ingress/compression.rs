@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::annotations::boolean;
 
 /// A boolean, or a list of encodings.
-pub(super) const COMPRESS: &str = "gantry.io/compress";
+pub(crate) const COMPRESS: &str = "gantry.io/compress";
 
 pub(super) fn read(ingress: &Value) -> Result<Option<Compression>, FieldError> {
     let value = &ingress["metadata"]["annotations"][COMPRESS];

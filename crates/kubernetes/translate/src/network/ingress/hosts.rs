@@ -70,7 +70,7 @@ impl Contributor {
             settings.aliases.retain(|alias| served.contains_key(alias));
             settings.headers = settings.headers.take().filter(|_| !is_refused);
         }
-        let has_backend_secret = Annotations::of(&ingress).text("proxy-ssl-secret").is_some();
+        let has_backend_secret = matches!(Annotations::of(&ingress).secret("proxy-ssl-secret"), Ok(Some(_)));
         let created_at = ingress.text("metadata.creationTimestamp").to_string();
         Some(Self {
             key: key.clone(),

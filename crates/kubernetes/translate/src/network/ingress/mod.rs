@@ -3,22 +3,21 @@
 //! A route names ports by number and includes the backends of canary Ingresses, so a write of those objects translates it again.
 
 mod adoption;
-mod annotations;
-mod canary;
+pub(crate) mod annotations;
+pub(crate) mod canary;
 mod closed;
-mod compression;
+pub(crate) mod compression;
 mod hosts;
 mod https;
-pub mod migration;
 mod overridden;
 mod pages;
 mod protections;
-mod rules;
+pub(crate) mod rules;
 mod settings;
-mod snippet;
-mod traefik;
-mod traefik_objects;
-mod unread;
+pub(crate) mod snippet;
+pub(crate) mod traefik;
+pub(crate) mod traefik_objects;
+pub(crate) mod unread;
 
 use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_model::resource::{Kind, ResourceKey};
@@ -261,7 +260,7 @@ fn depend_on(write: &mut Write<'_>, ingress: &ObjectKey) {
 }
 
 /// Iterates over the names of the Services that an Ingress uses. Some may be empty.
-fn service_names(ingress: &Value) -> impl Iterator<Item = &str> {
+pub(crate) fn service_names(ingress: &Value) -> impl Iterator<Item = &str> {
     let names = backends(ingress).map(|backend| backend.text("service.name"));
     names.chain([pages::service_name(ingress)])
 }

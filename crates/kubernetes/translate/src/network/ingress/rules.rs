@@ -107,7 +107,7 @@ fn rule_bytes(ingress: &Value, template: &IngressRule) -> usize {
 }
 
 /// Returns the hosts of `spec.tls`, each with the index of its entry.
-pub(super) fn listed_hosts(ingress: &Value) -> Vec<(usize, HostPattern)> {
+pub(crate) fn listed_hosts(ingress: &Value) -> Vec<(usize, HostPattern)> {
     let mut listed = Vec::new();
     for (index, entry) in ingress.items("spec.tls").iter().enumerate() {
         let patterns = entry

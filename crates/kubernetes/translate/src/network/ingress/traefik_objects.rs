@@ -77,12 +77,11 @@ fn in_use(resource: &ResourceType, key: &ObjectKey, status: Status) -> Status {
     }
     let cause = status.details.items("causes").first();
     let reason = cause.map_or(status.message.as_str(), |cause| cause.text("message"));
-    let reason = format!(
-        "Ingress {} uses it: {}",
-        status.details.text("name"),
-        reason.trim_start_matches("Forbidden: ")
-    );
-    Status::invalid(resource, &key.name, &[FieldError::forbidden("spec", reason)])
+    let error = FieldError {
+        message: format!("{reason} (Ingress {} uses it)", status.details.text("name")),
+        ..FieldError::forbidden("spec", "")
+    };
+    Status::invalid(resource, &key.name, &[error])
 }
 
 /// Returns the options of an object as the translation reads them, which ignores their case. It has none if it cannot be used.

@@ -42,7 +42,7 @@ const REMEDIES: [(&str, &str); 7] = [
 ];
 
 /// Returns the warning for an annotation of a controller, and `None` for any other. Fails unless it is harmless.
-pub(super) fn check(key: &str, value: &str) -> Result<Option<String>, FieldError> {
+pub(crate) fn check(key: &str, value: &str) -> Result<Option<String>, FieldError> {
     let (domain, name) = key.split_once('/').unwrap_or((key, ""));
     let is_of_gke = key
         .strip_prefix("kubernetes.io/ingress.")
@@ -82,7 +82,7 @@ fn is_harmless(domain: &str, name: &str, value: &str) -> bool {
 }
 
 /// Returns whether an entry of a list, `NAME` or `NAME*` with an optional `=VALUE`, covers a name with this value.
-pub(super) fn matches_entry(entry: &str, name: &str, value: &str) -> bool {
+pub(crate) fn matches_entry(entry: &str, name: &str, value: &str) -> bool {
     let (pattern, required) = entry.split_once('=').unwrap_or((entry, value));
     let is_named = pattern == name || pattern.strip_suffix('*').is_some_and(|start| name.starts_with(start));
     is_named && required.eq_ignore_ascii_case(value)

@@ -20,13 +20,11 @@ use gantry_model::spec::{
     ComputedHeader, DirectResponse, HeaderTarget, HostPattern, IngressRule, PathPattern, RegexScope,
 };
 use gantry_traefik::escape;
+use serde_json::Value;
 
 use self::block::{ANY_PATH, Block, expression, header};
 use self::syntax::{Directive, SnippetError, parse};
 use super::annotations::Annotations;
-
-/// Part of each warning about something that ingress-nginx does too.
-pub(super) const AS_IN_NGINX: &str = "as in ingress-nginx";
 
 const SERVER: &str = "server-snippet";
 const CONFIGURATION: &str = "configuration-snippet";
@@ -141,6 +139,15 @@ impl Snippets {
     }
 }
 
+/// Returns the warnings about the `server-snippet` of an Ingress. Each describes something that ingress-nginx does too.
+pub(crate) fn warnings(ingress: &Value) -> Vec<String> {
+    let mut annotations = Annotations::of(ingress);
+    if let Ok(Some(server)) = annotations.read_block(SERVER, Server::read) {
+        server.warn(&mut annotations);
+    }
+    annotations.warnings
+}
+
 fn authentication(text: &str) -> Result<Vec<ComputedHeader>, SnippetError> {
     let mut headers = Vec::new();
     for directive in parse(text)? {
@@ -190,13 +197,13 @@ impl Server {
         if !self.block.proxy_headers.is_empty() {
             annotations.warn(
                 SERVER,
-                &format!("proxy_set_header has no effect here, {AS_IN_NGINX}: move it to configuration-snippet"),
+                "proxy_set_header has no effect here, as in ingress-nginx: move it to configuration-snippet",
             );
         }
         for Location { line, block, .. } in &self.locations {
             if !block.has_return && !block.denies_all() && block.rewrites.is_empty() {
                 let text = format!(
-                    "line {line}: a location has no backend, so admitted clients get 404 {AS_IN_NGINX}: to serve the path, \
+                    "line {line}: a location has no backend, so admitted clients get 404 as in ingress-nginx: to serve the path, \
                      give it an Ingress of its own instead"
                 );
                 annotations.warn(SERVER, &text);

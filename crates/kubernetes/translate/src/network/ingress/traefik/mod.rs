@@ -20,7 +20,7 @@ use serde_json::Value;
 use super::annotations::TRAEFIK_PREFIX as PREFIX;
 
 pub(super) use priority::check_priorities;
-pub(super) use resources::{CREATE_MIDDLEWARE, CREATE_TRANSPORT, MIDDLEWARES, PROVIDER, Resources, TRANSPORTS};
+pub(crate) use resources::{CREATE_MIDDLEWARE, CREATE_TRANSPORT, MIDDLEWARES, PROVIDER, Resources, TRANSPORTS};
 pub(super) use router::{Router, is_for_traefik};
 
 /// Returns Traefik's annotations of an object that are not empty. As in Traefik, the case of a name after [`PREFIX`] does not count.

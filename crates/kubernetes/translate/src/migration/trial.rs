@@ -13,7 +13,6 @@ use gantry_state::{Op, State, Transaction};
 use serde_json::{Value, json};
 
 use super::Assessment;
-use crate::network::ingress::snippet::AS_IN_NGINX;
 use crate::network::ingress::traefik_objects::is_translated;
 use crate::{Write, document, namespaces, status_of, uid, verbs};
 
@@ -64,12 +63,7 @@ impl Trial {
         for _ in 0..ATTEMPTS_MAX {
             let status = match self.create(KubeKind::Ingress, ingress.clone()) {
                 Ok(created) => {
-                    let (same, different): (Vec<_>, Vec<_>) = created
-                        .warnings
-                        .into_iter()
-                        .partition(|warning| warning.contains(AS_IN_NGINX));
-                    assessment.problems.extend(different);
-                    assessment.notes.extend(same);
+                    assessment.problems.extend(created.warnings);
                     assessment.notes.extend(created.denial);
                     return;
                 }

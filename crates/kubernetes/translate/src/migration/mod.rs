@@ -17,9 +17,9 @@ use gantry_leader::admission::policy::list;
 use serde_json::Value;
 
 use self::trial::Trial;
-use super::rules::listed_hosts;
-use super::traefik::{CREATE_MIDDLEWARE, CREATE_TRANSPORT, MIDDLEWARES, TRANSPORTS};
-use super::{canary, service_names, unread};
+use crate::network::ingress::rules::listed_hosts;
+use crate::network::ingress::traefik::{CREATE_MIDDLEWARE, CREATE_TRANSPORT, MIDDLEWARES, TRANSPORTS};
+use crate::network::ingress::{canary, service_names, snippet, unread};
 use crate::network::ingress_class::{BUILT_IN, CONTROLLER, NGINX, TRAEFIK, is_default, named_class};
 use crate::{ObjectKey, document};
 
@@ -175,12 +175,14 @@ fn served_class(ingress: &Value, classes: &[&Value], assessment: &mut Assessment
     served
 }
 
-/// Turns the warnings about harmless annotations into notes.
+/// Turns the warnings about harmless annotations, and about what ingress-nginx does too, into notes.
 fn note_harmless(ingress: &Value, assessment: &mut Assessment) {
-    for (key, value) in ingress.string_map("metadata.annotations") {
-        if let Ok(Some(warning)) = unread::check(&key, value.trim())
-            && assessment.problems.contains(&warning)
-        {
+    let annotations = ingress.string_map("metadata.annotations");
+    let ignored = annotations
+        .iter()
+        .filter_map(|(key, value)| unread::check(key, value.trim()).ok().flatten());
+    for warning in ignored.chain(snippet::warnings(ingress)) {
+        if assessment.problems.contains(&warning) {
             assessment.problems.retain(|error| *error != warning);
             assessment.notes.push(warning);
         }

@@ -62,11 +62,10 @@ impl State {
         if self.indexes.claim_settings.is_empty() {
             return false;
         }
-        let first = spec.first_slot().index().unwrap_or(1);
-        let count = spec.mode.slots().unwrap_or(1).max(1);
         let mut has_csi_volume = false;
-        for index in first..first.saturating_add(count) {
-            let volume = Slot::Index(index).volume_name(name);
+        // The first slot counts also without replicas.
+        for slot in std::iter::once(spec.first_slot()).chain(spec.numbered_slots().skip(1)) {
+            let volume = slot.volume_name(name);
             let has_other_type = match self.static_claim(&volume) {
                 Some(claim) => claim.source.is_some() && claim.csi.is_none(),
                 None => resource_of(&volume).is_some_and(|key| self.resource(&key).is_some()),

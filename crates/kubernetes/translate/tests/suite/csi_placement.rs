@@ -175,6 +175,18 @@ fn a_template_that_gets_csi_volumes_pins_nothing_and_still_gets_claims() {
 }
 
 #[test]
+fn the_only_pod_of_a_template_leaves_a_drained_node() {
+    let mut cluster = with_driver_on(&["n1"]);
+    cluster.apply("StatefulSet/db", &stateful_set(1));
+    provision(&mut cluster, "first", "Filesystem");
+    assert_eq!(nodes(&cluster), ["n1"]);
+    register(&mut cluster, "n2", None);
+    cluster.drain("n1");
+    release(&mut cluster, "n1");
+    assert_eq!(nodes(&cluster), ["n2"]);
+}
+
+#[test]
 fn a_deployment_gets_its_lease_when_its_claim_is_bound() {
     let mut cluster = with_driver_on(&["n1"]);
     let mut leased = deployment(1);

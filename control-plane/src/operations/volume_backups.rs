@@ -2,11 +2,13 @@
 //! whether a restore or a promotion is allowed.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use gantry_leader::admission::volume_moves::{self as admission, RestorePlan, RestoreRequest};
+use gantry_leader::volumes::csi_backups;
 use gantry_model::object::{BackupSeries, Node, VolumeRecord};
 use gantry_model::volume_move::MovePhase;
-use gantry_model::{ApiError, ErrorCode, MoveId, Timestamp};
+use gantry_model::{ApiError, ErrorCode, MoveId, Name, Timestamp};
 use gantry_proto::api;
 use gantry_proto::internal::{RestoredVolume, VolumeRepository};
 use gantry_reconcile::moves::MoveGroup;
@@ -28,12 +30,32 @@ const LATEST: &str = "latest";
 /// What a running backup counts as for its caller: its task and its connection to the node.
 const BACKUP_BYTES: usize = 512 << 10;
 
+/// Interval between checks for outdated records of CSI volumes.
+const RECORD_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Maximum number of those checks. They span three of the leader's passes, which are 2 s apart.
+const RECORD_POLLS_MAX: usize = 24;
+
+/// Waits until the records in the namespace of a volume have followed their attachments, so that a request right after a replica's start
+/// finds the volume on its node.
+async fn await_csi_records(context: &Context, namespace: &str, volume: &str) {
+    let (namespace, _) = lookup::qualify(namespace, volume);
+    let is_selected = |other: &Name| lookup::is_within(other, namespace);
+    for _ in 0..RECORD_POLLS_MAX {
+        if !csi_backups::is_outdated(&context.raft.state(), context.env.now(), &is_selected) {
+            return;
+        }
+        tokio::time::sleep(RECORD_POLL_INTERVAL).await;
+    }
+}
+
 /// Serves `Cluster.BackUpVolume`. `turns` has one for each volume.
 pub async fn back_up(
     context: &Arc<Context>,
     turns: &Turns,
     request: &api::VolumeBackupRequest,
 ) -> Result<api::VolumeBackupReply, ApiError> {
+    await_csi_records(context, &request.namespace, &request.volume).await;
     let state = context.raft.linearizable().await?;
     let record = find_volume(&state, &request.namespace, &request.volume)?;
     volume_backups::policy(&state, record)?;
@@ -92,6 +114,7 @@ pub async fn cancel(context: &Context, request: &api::VolumeBackupRequest) -> Re
 
 /// Serves `Cluster.ListVolumeSnapshots`.
 pub async fn list(context: &Context, request: &api::VolumeBackupRequest) -> Result<api::VolumeSnapshots, ApiError> {
+    await_csi_records(context, &request.namespace, &request.volume).await;
     let state = context.raft.linearizable().await?;
     let record = find_volume(&state, &request.namespace, &request.volume);
     let has_policy = record
@@ -143,6 +166,7 @@ pub async fn restore(
     context: &Context,
     request: &api::RestoreVolumeRequest,
 ) -> Result<api::RestoreVolumeReply, ApiError> {
+    await_csi_records(context, &request.namespace, &request.volume).await;
     let state = context.raft.linearizable().await?;
     let record = find_volume(&state, &request.namespace, &request.volume).map_err(|error| {
         let has_snapshots = former_series(&state, &request.namespace, &request.volume).is_some();

@@ -10,7 +10,7 @@
 use gantry_model::csi::{CsiAttachment, CsiBackupSource, CsiPhase, CsiVolume};
 use gantry_model::object::{Node, VolumeRecord};
 use gantry_model::spec::LocalKind;
-use gantry_model::{NodeId, Timestamp};
+use gantry_model::{Name, NodeId, Timestamp};
 use gantry_scheduler::{eligible, satisfies_any};
 use gantry_state::{Key, Object, Op, State, Transaction, VolumeClaim};
 
@@ -47,6 +47,16 @@ pub fn track(state: &State, now: Timestamp, has_claim_policy: &dyn Fn(&CsiAttach
         })
     })?;
     Some(Transaction::new(now, vec![op]).requiring(unchanged(state, Key::Volume(key))))
+}
+
+/// Returns whether [`track`] has yet to write a record in the selected namespaces. Policies that only a claim has are not considered.
+pub fn is_outdated(state: &State, now: Timestamp, is_selected: &dyn Fn(&Name) -> bool) -> bool {
+    let mut stored = state.all_volumes().filter(|record| record.csi.is_some());
+    let mut missing = state
+        .csi_attachments()
+        .filter_map(|attachment| new_record(state, now, attachment));
+    stored.any(|record| is_selected(&record.user.namespace) && follow(state, record).is_some())
+        || missing.any(|record| is_selected(&record.user.namespace) && state.backup_policy(&record).is_some())
 }
 
 /// Returns the record for an attached volume that has none.

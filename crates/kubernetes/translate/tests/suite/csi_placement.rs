@@ -3,7 +3,7 @@
 use gantry_kube_objects::Json;
 use gantry_kube_translate::track_csi_backups;
 use gantry_leader::admission::volume_moves::{RestoreRequest, restore};
-use gantry_leader::volumes::csi_backups::{Obstacle, backup_obstacle};
+use gantry_leader::volumes::csi_backups::{Obstacle, backup_obstacle, is_outdated};
 use gantry_model::MoveId;
 use gantry_model::csi::{CsiNodeDriver, CsiPhase, CsiReport};
 use gantry_reconcile::moves::{MoveError, MoveGroup, left_to_drain, users};
@@ -272,7 +272,12 @@ fn with_backups() -> Cluster {
 
 fn track(cluster: &mut Cluster) {
     let step = track_csi_backups(cluster.state(), cluster.now(), 0).expect("a record is outdated");
+    assert!(is_outdated(cluster.state(), cluster.now(), &|_| true));
+    assert!(!is_outdated(cluster.state(), cluster.now(), &|namespace| namespace
+        .as_str()
+        == "other"));
     cluster.submit(&step);
+    assert!(!is_outdated(cluster.state(), cluster.now(), &|_| true));
     assert!(track_csi_backups(cluster.state(), cluster.now(), 0).is_none());
 }
 

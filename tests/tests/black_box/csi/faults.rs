@@ -1,6 +1,6 @@
 //! Calls that fail, hang or have an unknown outcome, and a cluster that has forgotten them.
 
-use gantry_tests::{ClusterSpec, until};
+use gantry_tests::{ClusterSpec, machine_ms, until};
 use serde_json::json;
 
 use super::driver::{ATTACH, DETACH, NAME, PUBLISH, STAGE, UNPUBLISH, UNSTAGE};
@@ -67,21 +67,27 @@ fn a_call_during_which_the_agent_crashes_is_undone() {
 fn a_call_during_which_the_agent_crashes_is_repeated() {
     let Some(site) = Site::start(ONE_NODE) else { return };
     let methods = [STAGE, PUBLISH, UNPUBLISH, UNSTAGE];
-    for method in methods {
-        site.driver
-            .inject(method, &json!({"hold": true, "code": "UNAVAILABLE"}));
-    }
+    let hold = |held: [&str; 2]| {
+        for method in held {
+            site.driver
+                .inject(method, &json!({"hold": true, "code": "UNAVAILABLE"}));
+        }
+    };
+    // A restarted agent may undo a call before its replica requests the volume again.
+    hold([STAGE, PUBLISH]);
     site.deploy("db");
     for method in methods {
         if method == UNPUBLISH {
             site.write_data("db");
+            hold([UNPUBLISH, UNSTAGE]);
             site.kubectl("delete statefulset db");
         }
         site.driver.until_call(method, "h2", "held");
         site.cluster.process("agent", "h2").kill();
         site.driver.heal(method);
+        let killed_ms = machine_ms();
         site.cluster.start_agent("h2");
-        site.driver.until_call(method, "h2", "OK");
+        site.driver.until_call_since(killed_ms, method, "h2", "OK");
     }
     site.finish();
 }
@@ -152,5 +158,7 @@ fn a_restored_cluster_finds_a_volume_that_has_moved_since_its_backup() {
         (output.code == 0).then_some(()).ok_or(output.err)
     });
     assert_eq!(site.driver.count("attachments"), 1);
+    // The volume of a restored claim would go to the trash.
+    site.kubectl("annotate pvc db gantry.io/trash=false");
     site.finish();
 }

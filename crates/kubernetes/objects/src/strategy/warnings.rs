@@ -315,9 +315,7 @@ fn containers(spec: &Value, warn: &mut impl FnMut(String)) {
                     warn(format!("ports[{index}]: hostIP has no effect without hostPort"));
                 }
                 if port.has("name") && !names.insert(port.text("name")) {
-                    warn(format!(
-                        "ports[{index}]: duplicate port name; Services and probes use the first"
-                    ));
+                    warn(format!("ports[{index}]: duplicate port name; Services use the first"));
                 }
             }
         }

@@ -139,6 +139,17 @@ fn a_probe_for_an_undeclared_port_never_succeeds_and_restarts_nothing() {
 }
 
 #[test]
+fn a_repeated_port_name_is_the_own_port_for_a_probe_and_the_first_for_a_service() {
+    let spec = valid(json!({"containers": [
+        {"name": "a", "ports": [{"name": "health", "containerPort": 1}]},
+        {"name": "b", "ports": [{"name": "health", "containerPort": 2}], "livenessProbe": {"tcpSocket": {"port": "health"}}},
+    ]}));
+    let liveness = spec.template.containers[1].probes.liveness.as_ref().unwrap();
+    assert_eq!(liveness.action, ProbeAction::Tcp { host: None, port: 2 });
+    assert_eq!(spec.template.port_named("health", Protocol::Tcp), Some(1));
+}
+
+#[test]
 fn ports_of_sidecars_resolve_and_those_of_init_containers_do_not() {
     let spec = valid(json!({"containers": [{"name": "a"}], "initContainers": [
         {"name": "b", "ports": [{"name": "setup", "containerPort": 1}]},

@@ -157,14 +157,20 @@ fn type_gate(
             )
         });
     }
+    let has_running_pods = || state.replicas_of(service.id).any(Replica::holds_resources);
     let is_outdated = if mounted.contains(VOLUME_SLOT) {
         // The spec of running pods is not updated.
-        is_csi && !state.replicas_of(service.id).any(Replica::holds_resources) && state.needs_attachment(spec, mounted)
+        is_csi && !has_running_pods() && state.needs_attachment(spec, mounted)
     } else {
         let is_share = state.claim_settings(volume).is_some_and(ClaimSettings::is_file_share);
         is_share != spec.is_file_share(volume) || (is_csi && !is_share)
     };
     is_outdated.then(|| {
+        if !has_running_pods() {
+            // Any pod that is older than the binding gets here, and keeps its last explanation as an event.
+            let summary = format!("waiting for the binding of persistentvolumeclaim {name:?} to complete");
+            return Explanation::new(WaitReason::Claim, summary, "");
+        }
         Explanation::new(
             WaitReason::Claim,
             format!("persistentvolumeclaim {name:?} has got a volume of another type"),

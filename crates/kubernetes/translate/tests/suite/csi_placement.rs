@@ -201,6 +201,18 @@ fn a_deployment_gets_its_lease_when_its_claim_is_bound() {
 }
 
 #[test]
+fn a_pod_that_is_older_than_its_volume_has_only_waited_for_the_binding() {
+    let mut cluster = with_driver_on(&["n1"]);
+    cluster.apply(CLAIM, "spec: {storageClassName: fast}");
+    deploy(&mut cluster, 1);
+    cluster.wait(5);
+    provision(&mut cluster, "data", "Filesystem");
+    assert_eq!(nodes(&cluster), ["n1"]);
+    let events = cluster.events("Warning").join("\n");
+    assert!(events.contains("FailedScheduling: waiting for the binding"), "{events}");
+}
+
+#[test]
 fn a_block_volume_is_not_mounted() {
     let mut cluster = with_driver_on(&["n1"]);
     provision(&mut cluster, "data", "Block");

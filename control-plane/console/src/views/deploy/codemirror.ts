@@ -1,7 +1,6 @@
 // The configuration of the YAML editor, and the conversion of the server's positions to its offsets.
 
 import { defaultKeymap, history, historyKeymap, indentWithTab } from "@codemirror/commands";
-import { yaml } from "@codemirror/lang-yaml";
 import { HighlightStyle, syntaxHighlighting } from "@codemirror/language";
 import { lintGutter, type Diagnostic } from "@codemirror/lint";
 import { StateEffect, type Text } from "@codemirror/state";
@@ -25,6 +24,24 @@ const highlighting = HighlightStyle.define([
   { tag: [tags.labelName, tags.typeName, tags.keyword], color: "var(--warn-text)" },
   { tag: [tags.comment, tags.meta, tags.punctuation], color: "var(--text-muted)" },
 ]);
+
+async function loadYaml(view: EditorView) {
+  const { yaml } = await import("@codemirror/lang-yaml");
+  view.dispatch({ effects: StateEffect.appendConfig.of(yaml()) });
+}
+
+/** Downloads the parser with the first text, since an empty editor has nothing to highlight. */
+const yamlOnDemand = ViewPlugin.define((view) => {
+  let isRequested = false;
+  function update() {
+    if (isRequested || view.state.doc.length === 0) return;
+    isRequested = true;
+    // The editor works without it, and the next change tries again.
+    loadYaml(view).catch(() => (isRequested = false));
+  }
+  update();
+  return { update };
+});
 
 const underline = (color: string) => ({
   background: "none",
@@ -97,7 +114,7 @@ export const EXTENSIONS = [
   lazySearch,
   keymap.of([...defaultKeymap, ...historyKeymap, indentWithTab]),
   replaceSelection,
-  yaml(),
+  yamlOnDemand,
   syntaxHighlighting(highlighting),
   theme,
 ];

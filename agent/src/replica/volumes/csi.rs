@@ -177,15 +177,31 @@ impl FileSteps {
             (Some(group), None) => paths::set_group(&self.root, group)?,
             (None, _) => {}
         }
-        self.new_subpath
-            .as_ref()
-            .map_or(Ok(()), |subpath| paths::create_subpath(&self.root, subpath))
+        let Some(subpath) = &self.new_subpath else {
+            return Ok(());
+        };
+        // Its value is left out, because `subPathExpr` may expand a secret.
+        paths::create_subpath(&self.root, subpath).map_err(|error| io::Error::other(format!("subPath: {error}")))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_subpath_that_leaves_the_volume_is_named_as_the_cause() {
+        let volume = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("..", volume.path().join("link")).unwrap();
+        let steps = FileSteps {
+            root: volume.path().to_path_buf(),
+            group: None,
+            group_records: None,
+            is_populated: false,
+            new_subpath: Some(PathBuf::from("link")),
+        };
+        assert_eq!(steps.apply().unwrap_err().to_string(), "subPath: it escapes its volume");
+    }
 
     #[test]
     fn lost_and_found_is_removed_only_from_an_unused_file_system() {

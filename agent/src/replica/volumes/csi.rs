@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** the driver of local volumes never sees these mounts, so it creates no volume of their name.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
@@ -52,7 +53,13 @@ impl CsiMounts {
         if publications.is_empty() {
             return Ok(mounts);
         }
-        let published = shared.csi.publish(&publications).await;
+        let unused = unused_claims(item, spec);
+        let all = sources.iter().zip(&publications);
+        let needed: Vec<Publication> = all
+            .filter(|(source, _)| !unused.contains(source.as_str()))
+            .map(|(_, publication)| publication.clone())
+            .collect();
+        let published = shared.csi.publish(&needed).await;
         published.map_err(|failure| PrepareError::Unmounted(failure.reason))?;
         for mount in std::mem::take(&mut spec.mounts) {
             let Some(index) = sources
@@ -63,7 +70,7 @@ impl CsiMounts {
                 continue;
             };
             let publication = &publications[index];
-            if mount.target.starts_with(UNUSED_TARGET_PREFIX) {
+            if is_unused(&mount) {
                 continue;
             }
             if publication.volume.is_block {
@@ -80,7 +87,7 @@ impl CsiMounts {
 }
 
 /// Returns the volumes that a container waits for, and the [source](source_of) by which mounts refer to each. As with the kubelet,
-/// those are all volumes of its pod. One that an ephemeral container has added delays no other.
+/// those are all volumes of its pod, apart from the [`unused_claims`]. One that an ephemeral container has added delays no other.
 fn publications(root: &Path, item: &ReplicaAssignment, container: &Container) -> (Vec<String>, Vec<Publication>) {
     let mut found = Vec::new();
     for volume in item.pod.iter().flat_map(|pod| &pod.submitted_volumes) {
@@ -99,6 +106,27 @@ fn publications(root: &Path, item: &ReplicaAssignment, container: &Container) ->
         }
     }
     found.into_iter().unzip()
+}
+
+/// Returns the volumes of the claims that the pod only lists. They are not published until a container mounts them, such as an
+/// ephemeral one. `starting` has expanded volume names.
+fn unused_claims(item: &ReplicaAssignment, starting: &ContainerSpec) -> BTreeSet<String> {
+    let mounts = item.spec.containers().flat_map(|container| &container.mounts);
+    let listed = mounts.filter(|mount| is_unused(mount)).filter_map(source_of);
+    let mut unused: BTreeSet<String> = listed.map(|name| item.slot.volume_name(name)).collect();
+    for name in starting
+        .mounts
+        .iter()
+        .filter(|mount| !is_unused(mount))
+        .filter_map(source_of)
+    {
+        unused.remove(name);
+    }
+    unused
+}
+
+fn is_unused(mount: &Mount) -> bool {
+    mount.target.starts_with(UNUSED_TARGET_PREFIX)
 }
 
 /// Returns the name of a volume, or the path of a bind mount, which is what a shared volume has become.

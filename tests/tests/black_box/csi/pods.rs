@@ -104,6 +104,25 @@ fn a_block_volume_is_a_device_that_keeps_its_data_on_another_node() {
 }
 
 #[test]
+fn a_claim_is_published_only_if_a_container_mounts_it() {
+    let Some(site) = Site::start(ONE_NODE) else { return };
+    let mut pod = pod_spec("db");
+    pod["volumes"] = json!([
+        {"name": "data", "persistentVolumeClaim": {"claimName": "db"}},
+        {"name": "again", "persistentVolumeClaim": {"claimName": "db"}},
+        {"name": "unused", "persistentVolumeClaim": {"claimName": "unused"}},
+    ]);
+    site.apply(&[claim("db"), claim("unused"), stateful_set("db", &pod)]);
+    site.write_data("db");
+    let volume = site.kubectl("get pvc db -o jsonpath={.spec.volumeName}");
+    let mut targets = site.mounts("h2");
+    targets.retain(|path| path.contains("kubernetes.io~csi"));
+    assert!(!targets.is_empty());
+    assert!(targets.iter().all(|path| path.contains(&volume)), "{targets:?}");
+    site.finish();
+}
+
+#[test]
 fn an_inline_volume_gets_its_secret_and_the_identity_of_its_pod() {
     let Some(site) = Site::start(ONE_NODE) else { return };
     site.kubectl("create secret generic inline --from-literal key=sesame");

@@ -8,7 +8,7 @@ use gantry_model::{ApiError, DurationMs, NodeId, ObjectRef};
 use gantry_proto::Convert;
 use gantry_proto::api::{RemoveNodeRequest, UpdateNodeRequest};
 use gantry_reconcile::copies::Located;
-use gantry_reconcile::{may_abandon, remove_node};
+use gantry_reconcile::{describe_data_holding, may_abandon, remove_node};
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
 use crate::agents::volume_backups;
@@ -190,7 +190,7 @@ fn decide_removal_of(
 fn abandoned_volumes(state: &State, node: &Node, request: &RemoveNodeRequest) -> Result<Option<NewEvent>, ApiError> {
     /// Keeps the message within the size of a gRPC status.
     const LISTED_MAX: usize = 30;
-    let mut volumes: Vec<String> = state.volumes_holding(node).map(|pinned| pinned.describe()).collect();
+    let mut volumes = describe_data_holding(state, node);
     let rivals = Located::on(node).filter(|located| {
         located.is_unverified() && located.copy.kind != CopyKind::Deleted && !located.copy.user.is_empty()
     });

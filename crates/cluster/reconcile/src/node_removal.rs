@@ -1,11 +1,42 @@
-//! Decides which records of replicas outlast the removal of their node.
+//! Decides which records of replicas outlast the removal of their node, and which data it abandons.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
-use gantry_model::object::Replica;
+use gantry_model::object::{Node, Replica, VolumeRecord};
 use gantry_model::phase::{Desired, Phase};
+use gantry_model::spec::LocalKind;
 use gantry_model::{NodeId, ServiceId};
 use gantry_state::{Key, Op, State};
+
+/// The directories that an agent maintains for CSI drivers and log shippers.
+const KUBELET_DIRECTORIES: [&str; 3] = ["/var/lib/kubelet", "/var/log/pods", "/var/log/containers"];
+
+/// Returns whether storage is a host path with the node's own sockets, mounts or logs, which no other node needs. Other
+/// directories below `/var/log` belong to applications.
+#[must_use]
+pub fn is_node_directory(kind: LocalKind, name: &str) -> bool {
+    let path = Path::new(name);
+    kind == LocalKind::Bind
+        && (path == Path::new("/var/log") || KUBELET_DIRECTORIES.iter().any(|directory| path.starts_with(directory)))
+}
+
+/// Describes the data that prevents the removal of a node.
+#[must_use]
+pub fn describe_data_holding(state: &State, node: &Node) -> Vec<String> {
+    let describe = |record: &VolumeRecord| {
+        if record.kind == LocalKind::Bind && state.users_of(record).is_empty() {
+            format!("{} that this deleted workload has left", record.describe())
+        } else {
+            record.describe()
+        }
+    };
+    let records = state.volumes_holding(node);
+    records
+        .filter(|record| !is_node_directory(record.kind, &record.name))
+        .map(describe)
+        .collect()
+}
 
 /// Returns the operations that remove a node with its replicas. The records that keep work from being repeated stay: those of jobs, of pods
 /// without a workload, and of replicas that have completed or failed for good. The last kind runs again if its data is abandoned, which

@@ -209,7 +209,7 @@ fn remainder(state: &State, node: &Node) -> Option<String> {
                 || !gantry_reconcile::may_abandon(state, node, replica, DurationMs::ZERO))
     };
     let pods = state.replicas_on(node.id).filter(is_awaited).map(name);
-    let mut left = pods.chain(state.volumes_holding(node).map(|record| record.describe()));
+    let mut left = pods.chain(gantry_reconcile::describe_data_holding(state, node));
     let listed = Vec::from_iter(left.by_ref().take(LISTED_MAX)).join(", ");
     match left.count() {
         0 => (!listed.is_empty()).then_some(listed),

@@ -123,3 +123,19 @@ fn settings_for_coredns_get_a_warning_with_the_command_that_replaces_them() {
     cluster.apply("ConfigMap/coredns-custom", data);
     assert_eq!(cluster.warnings, [""; 0]);
 }
+
+#[test]
+fn the_directories_of_drivers_and_shippers_do_not_prevent_the_removal_of_a_node() {
+    for (path, count) in [
+        ("/var/lib/kubelet/plugins", 0),
+        ("/var/log/", 0),
+        ("/dev", 0),
+        ("/var/log/shop", 1),
+    ] {
+        let mut cluster = Cluster::new();
+        cluster.apply("Pod/agent", &mounting(json!({"hostPath": {"path": path}}), json!({})));
+        let node = cluster.state().node_named("n1").unwrap();
+        let data = gantry_reconcile::describe_data_holding(cluster.state(), node);
+        assert_eq!(data.len(), count, "{path}: {data:?}");
+    }
+}

@@ -6,7 +6,7 @@ use gantry_model::object::{Availability, ImageRecord, Machine, Node, NodeStatus,
 use gantry_model::spec::LocalKind;
 use gantry_model::system_ports::host_of;
 use gantry_model::{NodeId, Timestamp};
-use gantry_reconcile::keeps_writable_layers;
+use gantry_reconcile::{is_node_directory, keeps_writable_layers};
 use gantry_scheduler::nodes_needed;
 use gantry_state::State;
 
@@ -26,7 +26,7 @@ fn bind_source(state: &State, replica: &Replica) -> Option<String> {
     let spec = spec.with_submitted(&replica.extra.submitted_volumes, replica.slot);
     let found = spec
         .local_data(&replica.namespace)
-        .find(|(kind, _)| *kind == LocalKind::Bind);
+        .find(|(kind, path)| *kind == LocalKind::Bind && !is_node_directory(*kind, path));
     found.map(|(_, path)| path)
 }
 
@@ -44,7 +44,9 @@ pub(super) fn find(state: &State, servers: &[String], machine: &Machine, node: &
 }
 
 fn local_data(state: &State, node: &Node) -> Option<String> {
-    let mut records = state.volumes("").filter(|record| record.node == node.id);
+    let mut records = state
+        .volumes("")
+        .filter(|record| record.node == node.id && !is_node_directory(record.kind, &record.name));
     if let Some(record) = records.find(|record| record.lost.is_none() && record.kind != LocalKind::Memory) {
         return Some(format!("it has {}", record.describe()));
     }

@@ -9,6 +9,8 @@ use gantry_model::spec::LocalKind;
 use gantry_model::{NodeId, ServiceId};
 use gantry_state::{Key, Op, State};
 
+use crate::waking::has_slept;
+
 /// The directories that an agent maintains for CSI drivers and log shippers.
 const KUBELET_DIRECTORIES: [&str; 3] = ["/var/lib/kubelet", "/var/log/pods", "/var/log/containers"];
 
@@ -40,7 +42,7 @@ pub fn describe_data_holding(state: &State, node: &Node) -> Vec<String> {
 
 /// Returns the operations that remove a node with its replicas. The records that keep work from being repeated stay: those of jobs, of pods
 /// without a workload, and of replicas that have completed or failed for good. The last kind runs again if its data is abandoned, which
-/// it may have initialized.
+/// it may have initialized. The records that show a service as asleep stay too.
 #[must_use]
 pub fn remove_node(state: &State, node: NodeId) -> Vec<Op> {
     let users = state.volumes_pinned_to(node).flat_map(|record| state.users_of(record));
@@ -52,6 +54,7 @@ pub fn remove_node(state: &State, node: NodeId) -> Vec<Op> {
             service.spec.mode.is_job()
                 || service.metadata.single_replica.is_some()
                 || service.is_orphan()
+                || (service.is_asleep() && has_slept(replica))
                 || (has_ended && !without_data.contains(&service.id))
         })
     };

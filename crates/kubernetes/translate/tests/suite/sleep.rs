@@ -334,3 +334,23 @@ fn a_service_in_which_a_backup_runs_a_command_stays_awake() {
     let reason = gantry_reconcile::reason_to_be_awake(cluster.state(), &service);
     assert!(reason.is_some_and(|reason| reason.contains("backup of volume data")));
 }
+
+#[test]
+fn it_is_shown_as_asleep_and_wakes_after_the_removal_of_a_node() {
+    let sleepers = |cluster: &Cluster| {
+        let state = cluster.state();
+        let is_asleep = |replica: &&Replica| {
+            state
+                .status_of(replica.service)
+                .is_some_and(|status| status.is_asleep_with(replica))
+        };
+        state.replicas().filter(is_asleep).count()
+    };
+    let mut cluster = asleep();
+    assert_eq!(sleepers(&cluster), 2);
+    cluster.remove_node("n2");
+    cluster.wait(10);
+    assert_eq!(sleepers(&cluster), 2);
+    cluster.report_connections("web", HELD);
+    assert_eq!(cluster.pods(), "2 v1 Ready");
+}

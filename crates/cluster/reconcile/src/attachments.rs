@@ -72,10 +72,25 @@ pub fn explain_attachment(state: &State, replica: &Replica) -> Option<Explanatio
     replica.csi_volumes().find_map(|volume| {
         let node = state.node(replica.node?).filter(|node| state.is_ready(node.id))?;
         let (reason, hint) = obstacle(state, volume, node)?;
-        let name = claim_of(&volume.claim).map_or_else(|| volume.name.clone(), |(_, claim)| claim);
-        let summary = format!("volume {name}: driver {}: {reason}", volume.id.driver);
+        let summary = about_volume(volume, &reason);
         Some(Explanation::new(WaitReason::Volume, summary, hint))
     })
+}
+
+/// Describes a call that fails for a volume of a ready replica, such as an expansion, with the remedy.
+pub(crate) fn explain_mounted(state: &State, replica: &Replica) -> Option<(String, Hint)> {
+    replica.csi_volumes().find_map(|volume| {
+        let node = replica
+            .node
+            .filter(|node| replica.is_active() && replica.observed.ready && state.is_ready(*node))?;
+        let (reason, hint) = fault(state, state.csi_attachment(&volume.id, node)?)?;
+        Some((about_volume(volume, &reason), hint))
+    })
+}
+
+fn about_volume(volume: &CsiVolume, reason: &str) -> String {
+    let name = claim_of(&volume.claim).map_or_else(|| volume.name.clone(), |(_, claim)| claim);
+    format!("volume {name}: driver {}: {reason}", volume.id.driver)
 }
 
 fn obstacle(state: &State, volume: &CsiVolume, node: &Node) -> Option<(String, Hint)> {

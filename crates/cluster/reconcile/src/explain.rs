@@ -350,6 +350,7 @@ fn blocked_by_node(state: &State, replica: &Replica) -> Option<(String, Hint)> {
         .or_else(|| volumes::explain(state, replica))
         .or_else(|| fence::explain(state, replica))
         .or_else(|| attachments::explain_attachment(state, replica).map(|why| (why.summary.clone(), why.to_hint())))
+        .or_else(|| attachments::explain_mounted(state, replica))
 }
 
 /// Maximum number of replicas named per reason.

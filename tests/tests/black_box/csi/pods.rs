@@ -64,6 +64,7 @@ fn a_claim_has_its_new_size_once_the_file_system_has_grown() {
         site.kubectl("get pvc db -o jsonpath={.status.capacity.storage}"),
         "512Mi"
     );
+    site.until_prints("explain db", &["NodeExpandVolume on node h2"]);
     site.driver.heal("NodeExpandVolume");
     let grown = site.until_field("pvc/db", "/status/capacity/storage", "1Gi");
     assert!(!grown["status"].to_string().contains("Pending"), "{grown}");

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_model::csi::TAINT_OUT_OF_SERVICE;
 use gantry_model::object::{Node, NodeCondition, NodeStatus, Service};
 use gantry_model::spec::Mode;
 use gantry_model::{Hint, NodeId, Remedy, hint};
@@ -81,8 +82,21 @@ fn set_hint(reply: &mut ExplainReply, hint: Hint) {
     reply.remedies = hint.remedies.to_proto();
 }
 
+/// Describes the out-of-service taint of a node that has returned.
+pub fn leftover_taint(node: &Node) -> Option<String> {
+    let is_left =
+        node.status == NodeStatus::Ready && node.taints().iter().any(|taint| taint.key == TAINT_OUT_OF_SERVICE);
+    is_left.then(|| format!("is running, but still has the taint {TAINT_OUT_OF_SERVICE}"))
+}
+
 /// Puts the node's conditions before the other reasons, and the remedy of the first in place of the hint.
 pub fn add_for_node(reply: &mut ExplainReply, node: &Node) {
+    if let Some(taint) = leftover_taint(node) {
+        let effect = "replicas avoid it, and its volumes are detached as soon as it is unreachable";
+        reply.reasons.insert(0, format!("{taint}: {effect}"));
+        let name = &node.name;
+        set_hint(reply, hint!("run `kubectl taint node {name} {TAINT_OUT_OF_SERVICE}-`"));
+    }
     let conditions = &node.facts.conditions;
     reply.reasons.splice(..0, conditions.iter().map(describe));
     if let Some(first) = conditions.first() {

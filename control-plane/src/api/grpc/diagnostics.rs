@@ -37,6 +37,7 @@ use super::summaries::failed_certificates;
 use super::{RpcResult, respond};
 use crate::agents::volume_backups;
 use crate::context::Context;
+use crate::operations::conditions::leftover_taint;
 use crate::operations::members;
 use crate::recovery::{agreement, repairs};
 
@@ -148,7 +149,13 @@ fn node_target(node: &Node) -> MemberTarget {
         name: node.name.clone(),
         address: node.address.clone(),
         down_since_ms: (node.status == NodeStatus::Down).then_some(node.status_since.0),
-        conditions: node.facts.conditions.iter().map(ToString::to_string).collect(),
+        conditions: node
+            .facts
+            .conditions
+            .iter()
+            .map(ToString::to_string)
+            .chain(leftover_taint(node))
+            .collect(),
         ..MemberProbe::default()
     };
     (Remote::Agent(node.id), known)

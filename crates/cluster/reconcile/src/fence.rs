@@ -19,7 +19,7 @@
 
 use gantry_model::csi::{CsiAttachment, TAINT_OUT_OF_SERVICE};
 use gantry_model::fence::replacement_delay;
-use gantry_model::object::{LABEL_TAINT, Node, NodeStatus, Replica, Slot, StopCause, StopReason};
+use gantry_model::object::{Node, NodeStatus, Replica, Slot, StopCause, StopReason};
 use gantry_model::phase::Desired;
 use gantry_model::volume_move::{MovePhase, VolumeMove};
 use gantry_model::{DurationMs, Hint, Remedy, hint};
@@ -273,8 +273,8 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Hint)
 pub(crate) fn out_of_service_hint(node: &Node) -> Hint {
     let name = &node.name;
     hint!(
-        "make sure that the machine is off, then run `gantry node update {name} --label-add \
-         {LABEL_TAINT}{TAINT_OUT_OF_SERVICE}=nodeshutdown:no_execute`; if it is permanently off, run {}",
+        "make sure that the machine is off, then run `kubectl taint node {name} \
+         {TAINT_OUT_OF_SERVICE}=nodeshutdown:NoExecute`; if it is permanently off, run {}",
         Remedy::remove_node(name)
     )
 }

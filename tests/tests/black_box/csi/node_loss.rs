@@ -82,15 +82,16 @@ fn a_pod_without_a_lease_keeps_its_volume_until_out_of_service() {
     site.cluster.lab.disconnect("h2");
     // The pod with a lease shows that the replacement delay has passed.
     site.until_running_on("db", "h3");
-    site.until_prints("explain plain", &[OUT_OF_SERVICE]);
+    site.until_prints("explain plain", &["kubectl taint node h2", OUT_OF_SERVICE]);
     assert_eq!(site.driver.count("attachments"), 2);
     assert!(!site.driver.has_call(DETACH, "forced"));
 
     site.kubectl(&format!("taint node h2 {OUT_OF_SERVICE}=nodeshutdown:NoExecute"));
     site.until_running_on("plain", "h3");
     site.assert_has_data("plain");
-    site.kubectl(&format!("taint node h2 {OUT_OF_SERVICE}-"));
     site.cluster.lab.reconnect("h2");
+    site.until_prints("doctor", &["still has the taint", OUT_OF_SERVICE]);
+    site.kubectl(&format!("taint node h2 {OUT_OF_SERVICE}-"));
     site.until_unmounted("h2");
     site.delete_all();
 }

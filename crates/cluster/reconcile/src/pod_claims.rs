@@ -120,9 +120,11 @@ fn static_gate(claim: &StaticClaim, name: &str) -> Option<Explanation> {
             claim.hint.as_str(),
         ),
         None if claim.awaits_consumer => (
-            format!("no node that fits the pod has an available persistent volume to bind to claim {name:?}"),
+            format!("waiting for a node that suits both the replica and the volume of claim {name:?}"),
             claim.hint.as_str(),
         ),
+        // The class of a new claim has not been examined yet.
+        None if claim.hint.is_empty() => (format!("waiting for claim {name:?} to be bound"), ""),
         None if claim.nodes.is_empty() => (
             format!("pod has unbound immediate PersistentVolumeClaims: {name:?}"),
             claim.hint.as_str(),
@@ -353,4 +355,21 @@ fn not_found(claim: &str) -> Explanation {
         format!("persistentvolumeclaim {claim:?} not found"),
         hint,
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_steps_of_a_claim_are_not_described_as_failures() {
+        for awaits_consumer in [false, true] {
+            let claim = StaticClaim {
+                awaits_consumer,
+                ..StaticClaim::default()
+            };
+            let summary = static_gate(&claim, "data").unwrap().summary;
+            assert!(summary.starts_with("waiting for"), "{summary}");
+        }
+    }
 }

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 
 use gantry_leader::admission::pools::PoolChanges;
 use gantry_leader::admission::unchanged;
-use gantry_model::dns_rule::{DNS_RULES_MAX, DnsRule};
+use gantry_model::dns_rule::{DNS_RULES_MAX, DnsAction, DnsRule};
 use gantry_model::event::EventKind;
 use gantry_model::floating_pool::{FLOATING_ADDRESSES_MAX, FloatingRange};
 use gantry_model::net::{AddressRange, Ipv4Net};
@@ -215,7 +215,23 @@ fn edit_dns_rules(rules: &mut Vec<DnsRule>, request: &UpdateClusterRequest) -> R
         rules.push(added);
     }
     rules.sort_by(|left, right| left.name().cmp(right.name()));
-    Ok(())
+    match rules.iter().find(|rule| leads_to_loop(rules, rule)) {
+        Some(rule) => Err(invalid(format!("the DNS rule `{rule}` leads to a loop of rewrites"))
+            .hint("rewrite one of its names to an address, or to a name without a rule")),
+        None => Ok(()),
+    }
+}
+
+/// A chain with more rewrites than there are rules repeats one. The name of a wildcard matches its own rule.
+fn leads_to_loop(rules: &[DnsRule], rule: &DnsRule) -> bool {
+    let mut name = rule.name();
+    for _ in 0..=rules.len() {
+        let Some(DnsAction::Alias(target)) = DnsRule::select(rules, name) else {
+            return false;
+        };
+        name = target.as_str();
+    }
+    true
 }
 
 /// A lease that was granted cannot be taken back, so a mistyped one would delay every failover for its whole length.
@@ -251,4 +267,30 @@ fn invalid(reason: impl Display) -> ApiError {
 fn differences(before: &ClusterConfig, after: &ClusterConfig) -> impl Iterator<Item = String> + use<> {
     let pairs = before.changeable().into_iter().zip(after.changeable());
     pairs.filter_map(|((name, old), (_, new))| (old != new).then(|| format!("{name}: {old} -> {new}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_loop_of_dns_rewrites_is_refused() {
+        for (first, second, is_loop) in [
+            ("a.test=b.test", "b.test=a.test", true),
+            ("*.a.test=x.b.test", "*.b.test=x.a.test", true),
+            ("a.test=b.test", "b.test=c.test", false),
+            ("a.test=x.b.test", "*.b.test=edge.b.test", false),
+        ] {
+            let mut rules = vec![DnsRule::rewrite(first).unwrap()];
+            let request = UpdateClusterRequest {
+                set_dns_rules: vec![format!("rewrite {second}")],
+                ..UpdateClusterRequest::default()
+            };
+            assert_eq!(
+                edit_dns_rules(&mut rules, &request).is_err(),
+                is_loop,
+                "{first} {second}"
+            );
+        }
+    }
 }

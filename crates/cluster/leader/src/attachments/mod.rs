@@ -85,6 +85,7 @@ impl Attacher {
             return;
         }
         self.queue(state.replicas_on(node.id).flat_map(Replica::csi_volumes));
+        self.queue(steps::backed_up_volumes(state, node));
         self.queue(steps::restored_volumes(state));
     }
 
@@ -94,6 +95,7 @@ impl Attacher {
 
     fn queue_all(&mut self, state: &State) {
         self.queued.extend(state.used_csi_volumes().cloned());
+        self.queue(state.csi_nodes().flat_map(|node| steps::backed_up_volumes(state, node)));
         self.queue(state.csi_attachments().map(|attachment| &attachment.volume));
         self.queue(steps::restored_volumes(state));
     }

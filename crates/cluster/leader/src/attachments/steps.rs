@@ -36,10 +36,28 @@ pub(super) fn restored_volumes(state: &State) -> impl Iterator<Item = &CsiVolume
     names.filter_map(|name| state.csi_volume(name))
 }
 
+/// Iterates over the volumes that a node is backing up. Its report counts only for those whose backups are assigned to it.
+pub(super) fn backed_up_volumes<'a>(state: &'a State, node: &'a Node) -> impl Iterator<Item = &'a CsiVolume> {
+    node.facts.volume_backups.keys().filter_map(move |claim| {
+        let record = state.volume(claim).filter(|record| record.node == node.id)?;
+        let source = record.csi.as_ref()?;
+        state.backup_policy(record)?;
+        state.csi_volume(claim).filter(|volume| volume.id == source.id)
+    })
+}
+
 /// Returns the nodes that need a volume, could stage it and have no attachment: that of a restore, and then by their oldest replica.
+/// A backup requests only a volume that no replica needs.
 pub(super) fn requests<'a>(state: &'a State, id: &CsiVolumeId) -> Vec<(&'a Node, &'a CsiVolume)> {
     let mut replicas: Vec<&Replica> = state.csi_users(id).filter(|replica| replica.is_active()).collect();
     replicas.sort_by_key(|replica| replica.created_at);
+    let mut of_backups = Vec::new();
+    if replicas.is_empty() {
+        for node in state.csi_nodes() {
+            let found = backed_up_volumes(state, node).find(|volume| volume.id == *id);
+            of_backups.extend(found.map(|volume| (node.id, volume)));
+        }
+    }
     let of_replicas = replicas
         .into_iter()
         .filter_map(|replica| replica.node.zip(replica.csi_volumes().find(|volume| volume.id == *id)));
@@ -49,6 +67,7 @@ pub(super) fn requests<'a>(state: &'a State, id: &CsiVolumeId) -> Vec<(&'a Node,
     let mut seen = BTreeSet::new();
     of_restores
         .chain(of_replicas)
+        .chain(of_backups)
         .filter(|(node, _)| seen.insert(*node) && state.is_ready(*node) && state.csi_attachment(id, *node).is_none())
         .filter_map(|(node, volume)| Some((state.node(node)?, volume)))
         .filter(|(node, _)| !node.facts.is_outdated && node.facts.csi.drivers.contains_key(&id.driver))

@@ -24,8 +24,10 @@ pub enum Obstacle {
     Unbound,
     #[error("it is a raw block device: use a VolumeSnapshot")]
     Block,
-    #[error("it is not attached to a node: start a replica that mounts it")]
-    Unattached,
+    #[error("it is changing its node: try again")]
+    ChangingNode,
+    #[error("a restore has replaced only some of its files: restore it again")]
+    Incomplete,
     #[error("its PersistentVolume is read-only")]
     ReadOnly,
     #[error("another node has it: scale its services to 0, and wait until it is detached")]
@@ -166,18 +168,28 @@ pub(super) fn is_in_transit(state: &State, record: &VolumeRecord) -> bool {
         .is_some_and(|volume| !is_attached(state, volume, record.node) && state.csi_users(&volume.id).next().is_some())
 }
 
-/// Returns why the record's node cannot back up its CSI volume. A node-local volume has no obstacle.
+/// Returns why the record's node cannot back up its CSI volume, which is attached if necessary. A node-local volume has no obstacle.
 #[must_use]
 pub fn backup_obstacle(state: &State, record: &VolumeRecord) -> Option<Obstacle> {
-    record.csi.as_ref()?;
+    let source = record.csi.as_ref()?;
     match bound_volume(state, record) {
         None => Some(Obstacle::Unbound),
         Some(volume) if volume.is_block => Some(Obstacle::Block),
-        Some(volume) => (!is_attached(state, volume, record.node)).then_some(Obstacle::Unattached),
+        Some(_) if source.is_incomplete => Some(Obstacle::Incomplete),
+        Some(volume) if is_attached(state, volume, record.node) => None,
+        Some(volume) if is_needed_elsewhere(state, volume, record.node) => Some(Obstacle::ChangingNode),
+        Some(volume) => (!has_driver(state, volume, record.node)).then_some(Obstacle::NoNode),
     }
 }
 
-/// Like [`backup_obstacle`], for a restore, which attaches the volume if necessary.
+fn is_needed_elsewhere(state: &State, volume: &CsiVolume, node: NodeId) -> bool {
+    state
+        .csi_attachments_of(&volume.id)
+        .any(|attachment| attachment.node != node)
+        || state.csi_users(&volume.id).any(|replica| replica.node != Some(node))
+}
+
+/// Like [`backup_obstacle`], for a restore.
 #[must_use]
 pub fn restore_obstacle(state: &State, record: &VolumeRecord) -> Option<Obstacle> {
     record.csi.as_ref()?;

@@ -306,7 +306,7 @@ fn backups_follow_the_attachment_and_end_with_the_claim() {
     cluster.drain("n1");
     release(&mut cluster, "n1");
     cluster.remove_node("n1");
-    assert_eq!(obstacle(cluster.state()), Some(Obstacle::Unattached));
+    assert_eq!(obstacle(cluster.state()), Some(Obstacle::ChangingNode));
     track(&mut cluster);
     assert_eq!(obstacle(cluster.state()), None);
     assert_eq!(cluster.state().volume(DATA).unwrap().lost, None);
@@ -342,7 +342,52 @@ fn a_restore_finds_the_users_and_attaches_an_unused_volume() {
     let (_, decision) = restore(cluster.state(), cluster.now(), MoveId(1), &request, cluster.now()).unwrap();
     cluster.submit(&decision.transaction);
     cluster.wait(10);
+    assert_eq!(attachment_phases(&cluster), [CsiPhase::Attached]);
+}
+
+fn attachment_phases(cluster: &Cluster) -> Vec<CsiPhase> {
+    cluster
+        .state()
+        .csi_attachments()
+        .map(|attachment| attachment.phase)
+        .collect()
+}
+
+fn report_backups(cluster: &mut Cluster, node: &str, volumes: &[&str]) {
+    let mut node = cluster.state().node_named(node).expect("the node exists").clone();
+    node.facts.volume_backups = volumes
+        .iter()
+        .map(|name| ((*name).to_string(), cluster.now()))
+        .collect();
+    cluster.store([Object::from(node)]);
+    cluster.wait(10);
+}
+
+#[test]
+fn a_backup_attaches_an_unused_volume_to_its_own_node_until_it_ends() {
+    let mut cluster = with_backups();
+    cluster.scale("Deployment/db", 0);
+    release(&mut cluster, "n1");
     assert_eq!(obstacle(cluster.state()), None);
+    register(&mut cluster, "n2", None);
+    report_backups(&mut cluster, "n2", &[DATA]);
+    assert_eq!(cluster.state().csi_attachments().count(), 0);
+    report_backups(&mut cluster, "n1", &[DATA]);
+    assert_eq!(attachment_phases(&cluster), [CsiPhase::Attached]);
+    report_backups(&mut cluster, "n1", &[]);
+    release(&mut cluster, "n1");
+    assert_eq!(cluster.state().csi_attachments().count(), 0);
+}
+
+#[test]
+fn a_backup_that_starts_during_a_release_gets_the_volume_again() {
+    let mut cluster = with_backups();
+    cluster.scale("Deployment/db", 0);
+    cluster.wait(10);
+    report_backups(&mut cluster, "n1", &[DATA]);
+    assert_eq!(attachment_phases(&cluster), [CsiPhase::Releasing]);
+    release(&mut cluster, "n1");
+    assert_eq!(attachment_phases(&cluster), [CsiPhase::Attached]);
 }
 
 #[test]

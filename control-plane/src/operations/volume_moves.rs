@@ -98,6 +98,9 @@ pub async fn adopt(context: &Context, request: &api::AdoptVolumeRequest) -> Resu
             return volume_adoption::start_empty(state, now, &record.key);
         }
         if !is_choice {
+            if unconfirmed.is_none() {
+                volume_adoption::find_local(state, &record.key)?;
+            }
             return Ok(Decision::from(Transaction::new(now, Vec::new())));
         }
         let node = (!request.node.is_empty()).then(|| lookup::node(state, &request.node));

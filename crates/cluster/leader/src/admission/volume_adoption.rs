@@ -265,10 +265,15 @@ pub fn start_empty(state: &State, now: Timestamp, key: &str) -> Result<Decision,
 }
 
 /// Finds a volume whose data is a directory of a node.
-fn find_local<'a>(state: &'a State, key: &str) -> Result<&'a VolumeRecord, ApiError> {
+///
+/// # Errors
+/// Fails if it has no record, or is a CSI volume.
+pub fn find_local<'a>(state: &'a State, key: &str) -> Result<&'a VolumeRecord, ApiError> {
     let record = find_volume(state, key)?;
     if record.csi.is_some() {
-        return Err(refused(record, "a CSI driver has its data").hint("use `gantry volume restore`"));
+        let hint = "use `gantry volume restore`; for the files that a restore has replaced, `gantry volume ls --deleted` lists \
+                    the copy, and `gantry volume inspect COPY --node NODE` shows its directory";
+        return Err(refused(record, "a CSI driver has its data, so no copy can be adopted").hint(hint));
     }
     Ok(record)
 }

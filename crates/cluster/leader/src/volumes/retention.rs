@@ -1,6 +1,7 @@
 //! Decides when old and standby copies leave their disks. Both kinds are called *leftovers* here.
 //!
-//! **Invariant:** a copy that no user has deleted is removed only while a node that is up has a copy that includes it.
+//! **Invariant:** a copy that no user has deleted is removed only while a node that is up has a copy that includes it,
+//! or after a restore has replaced it in a CSI volume.
 //! Out of scope: deleted copies, which their nodes remove, and what needs an operator (`diagnosis`).
 //!
 //! # Example
@@ -37,7 +38,7 @@ pub struct Expendable {
     pub node: NodeId,
     /// Its name there.
     pub name: String,
-    /// A node whose copy includes it.
+    /// A node whose copy includes it. For the former files of a CSI volume, its own node.
     pub successor: NodeId,
     /// Whether disk pressure ends its retention period early.
     pub is_early: bool,
@@ -57,11 +58,13 @@ pub fn expendable(state: &State, now: Timestamp) -> Vec<Expendable> {
     let successors = LazyCell::new(|| Successors::new(state));
     let mut expendable = Vec::new();
     for leftover in due {
-        if let Some(successor) = successors.of(leftover).find(|newer| is_confirmed(state, newer)) {
+        let newer = successors.of(leftover).find(|newer| is_confirmed(state, newer));
+        let in_place = is_replaced_in_csi_volume(state, &leftover).then_some(leftover.node.id);
+        if let Some(successor) = newer.map(|newer| newer.node.id).or(in_place) {
             expendable.push(Expendable {
                 node: leftover.node.id,
                 name: leftover.name.to_string(),
-                successor: successor.node.id,
+                successor,
                 is_early: is_retained(state, now, &leftover),
             });
         }
@@ -82,6 +85,25 @@ fn is_due(state: &State, now: Timestamp, located: &Located<'_>) -> bool {
     state
         .record_of(&located.copy.volume)
         .is_none_or(|record| copies::dispute(state, record).is_none())
+}
+
+/// Returns whether a copy has the files that a complete restore has replaced in a CSI volume. No node reports their successor.
+fn is_replaced_in_csi_volume(state: &State, located: &Located<'_>) -> bool {
+    let copy = &located.copy;
+    let Some(record) = state.volume(&copy.volume) else {
+        return false;
+    };
+    let is_restored = record
+        .csi
+        .as_ref()
+        .is_some_and(|source| source.is_restored && !source.is_incomplete);
+    // An earlier copy is of another volume with this name, or of a restore whose outcome a recovery may have lost.
+    let is_known = record.created_at.is_some_and(|at| at <= copy.at)
+        && state.recovery().is_none_or(|recovery| recovery.at < copy.at);
+    let is_idle = state
+        .move_of(&record.key)
+        .is_none_or(|restore| restore.phase.has_outcome());
+    copy.kind == CopyKind::Old && copy.user.is_empty() && is_restored && is_known && is_idle
 }
 
 fn is_leftover(located: &Located<'_>) -> bool {

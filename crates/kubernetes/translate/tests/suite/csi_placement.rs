@@ -2,10 +2,13 @@
 
 use gantry_kube_objects::Json;
 use gantry_kube_translate::track_csi_backups;
+use gantry_leader::admission::volume_adoption::find_local;
 use gantry_leader::admission::volume_moves::{RestoreRequest, restore};
 use gantry_leader::volumes::csi_backups::{Obstacle, backup_obstacle, is_outdated};
-use gantry_model::MoveId;
+use gantry_leader::volumes::retention::{expendable, findings};
 use gantry_model::csi::{CsiNodeDriver, CsiPhase, CsiReport};
+use gantry_model::volume_copy::{COPY_RETENTION, CopyKind, Lineage, VolumeCopy};
+use gantry_model::{MoveId, Uid};
 use gantry_reconcile::moves::{MoveError, MoveGroup, left_to_drain, users};
 use gantry_state::{Object, State};
 use serde_json::{Value, json};
@@ -417,4 +420,34 @@ fn a_multi_node_volume_does_not_wait_for_another_node() {
     assert_eq!(nodes(&cluster), ["n1", "n2"]);
     let phases = Vec::from_iter(cluster.state().csi_attachments().map(|attachment| attachment.phase));
     assert_eq!(phases, [CsiPhase::Attached; 2]);
+}
+
+#[test]
+fn the_former_files_expire_only_after_a_complete_restore() {
+    for is_incomplete in [false, true] {
+        let mut cluster = with_backups();
+        let mut record = cluster.state().volume(DATA).unwrap().clone();
+        let source = record.csi.as_mut().unwrap();
+        source.is_restored = true;
+        source.is_incomplete = is_incomplete;
+        let mut node = cluster.state().node(record.node).unwrap().clone();
+        let copy = VolumeCopy {
+            volume: DATA.to_string(),
+            kind: CopyKind::Old,
+            lineage: Lineage::new(Uid(1)),
+            at: cluster.now(),
+            user: String::new(),
+        };
+        node.facts.copies.insert(CopyKind::Old.copy_name(MoveId(1), DATA), copy);
+        cluster.store([Object::from(node), Object::Volume(Box::new(record))]);
+        let state = cluster.state();
+        assert!(expendable(state, cluster.now()).is_empty());
+        assert_eq!(
+            expendable(state, cluster.now().after(COPY_RETENTION)).is_empty(),
+            is_incomplete
+        );
+        assert_eq!(findings(state).len(), usize::from(is_incomplete));
+        assert_eq!(obstacle(state), is_incomplete.then_some(Obstacle::Incomplete));
+        assert!(find_local(state, DATA).unwrap_err().hint.contains("volume inspect"));
+    }
 }

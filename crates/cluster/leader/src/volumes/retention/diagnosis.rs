@@ -20,7 +20,7 @@ use gantry_model::{Hint, NodeId, Remedy, hint};
 use gantry_reconcile::copies::{self, Located};
 use gantry_state::State;
 
-use super::Successors;
+use super::{Successors, is_replaced_in_csi_volume};
 use crate::refused_nodes;
 
 /// A volume or a copy that needs an operator.
@@ -222,7 +222,11 @@ fn is_unowned<'a>(state: &State, successors: &Successors<'a>, located: Located<'
         CopyKind::Deleted => false,
         // A service has used it in a lost history. Any other volume without a record may be a standalone container's.
         CopyKind::Current => located.is_unverified() && !located.copy.user.is_empty() && !has_owner(state, &located),
-        CopyKind::Old | CopyKind::Standby => !located.is_in_move(state) && successors.of(located).next().is_none(),
+        CopyKind::Old | CopyKind::Standby => {
+            !located.is_in_move(state)
+                && !is_replaced_in_csi_volume(state, &located)
+                && successors.of(located).next().is_none()
+        }
     }
 }
 

@@ -50,6 +50,8 @@ fn a_volume_is_protected_and_returns_from_the_trash() {
         site.kubectl("get pvc data -n shop -o jsonpath={.status.phase}"),
         "Bound"
     );
+    site.until_prints("volume ls", &["shop/db"]);
+    site.until_prints("volume ls -o json", &["created_at"]);
     let refused = site.cluster.run_line("volume rm shop_PVC.data");
     assert!(refused.code != 0 && refused.err.contains("is in use by"), "{refused:?}");
 

@@ -1,11 +1,12 @@
 //! Inspects and deletes the volumes of CSI drivers, which the servers know instead of a node.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use gantry_client::Client;
-use gantry_model::claim_volumes::claim_of;
+use gantry_client::{Client, KubernetesRequest};
+use gantry_model::claim_volumes::{claim_of, volume_of};
 use gantry_model::volume_copy::RetiredName;
-use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode};
+use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode, Timestamp};
 use gantry_proto::api::{
     DeleteCsiVolumeRequest, DeletedVolume, Empty, RecoverableVolume, VolumeDisposition, VolumeSummary,
 };
@@ -35,6 +36,30 @@ pub async fn names(client: &Client, namespace: &str) -> Result<Vec<String>, ApiE
     let mut summaries = client.volume_summaries(namespace).await?;
     summaries.retain(|summary| summary.storage_class.is_some());
     Ok(summaries.into_iter().map(|summary| summary.name).collect())
+}
+
+/// Returns when the claims of the CSI volumes were created, by volume name. It omits those that the caller cannot list.
+pub async fn creation_times(client: &Client, summaries: &[VolumeSummary]) -> BTreeMap<String, Timestamp> {
+    let namespaces: BTreeSet<&str> = summaries
+        .iter()
+        .filter(|summary| summary.storage_class.is_some())
+        .map(|summary| summary.namespace.as_str())
+        .collect();
+    let mut times = BTreeMap::new();
+    for namespace in namespaces {
+        let path = format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims");
+        let Ok(response) = client.kubernetes(KubernetesRequest::Get(&path)).await else {
+            continue;
+        };
+        let claims = response.body["items"].as_array().into_iter().flatten();
+        times.extend(claims.filter_map(|claim| {
+            let metadata = &claim["metadata"];
+            let time: jiff::Timestamp = metadata["creationTimestamp"].as_str()?.parse().ok()?;
+            let volume = volume_of(namespace, metadata["name"].as_str()?);
+            Some((volume, Timestamp(time.as_millisecond().unsigned_abs())))
+        }));
+    }
+    times
 }
 
 /// Returns the details of a CSI volume; `None` if the cluster shows none of this name.

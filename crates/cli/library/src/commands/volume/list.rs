@@ -151,7 +151,7 @@ async fn list_node(global: &Global, args: &ListArgs) -> Outcome {
         return list_deleted(global, volumes, &[]);
     }
     let entries = volumes.into_iter().map(|volume| Entry::Listed(Box::new(volume), None));
-    let table = table(entries.collect(), args.size, false, System.now());
+    let table = table(entries.collect(), &BTreeMap::new(), args.size, false, System.now());
     if args.quiet {
         return Ok(output::emit(&table.first_column())?);
     }
@@ -183,7 +183,8 @@ async fn list_cluster(global: &Global, args: &ListArgs, client: &Client, summari
         Entry::Recorded(_) => args.filter.is_empty(),
         Entry::Disputed(_) => true,
     });
-    let table = table(entries, args.size, true, System.now());
+    let claim_times = csi_volumes::creation_times(client, summaries).await;
+    let table = table(entries, &claim_times, args.size, true, System.now());
     global.print_list(&table, "no volumes found")?;
     let faults = [VolumeFault::Missing, VolumeFault::Outdated].map(VolumeFault::as_str);
     for summary in summaries {
@@ -239,7 +240,13 @@ fn join(volumes: Vec<Volume>, summaries: &[VolumeSummary]) -> Vec<Entry<'_>> {
     entries.into_values().collect()
 }
 
-fn table(entries: Vec<Entry<'_>>, has_sizes: bool, is_cluster: bool, now: Timestamp) -> Table {
+fn table(
+    entries: Vec<Entry<'_>>,
+    claim_times: &BTreeMap<String, Timestamp>,
+    has_sizes: bool,
+    is_cluster: bool,
+    now: Timestamp,
+) -> Table {
     let has_classes = entries
         .iter()
         .any(|entry| matches!(entry, Entry::Recorded(summary) if summary.storage_class.is_some()));
@@ -254,12 +261,12 @@ fn table(entries: Vec<Entry<'_>>, has_sizes: bool, is_cluster: bool, now: Timest
         .column("CREATED", true)
         .wide(&["PATH"]);
     for entry in entries {
-        push(&mut table, &entry, now);
+        push(&mut table, &entry, claim_times, now);
     }
     table
 }
 
-fn push(table: &mut Table, entry: &Entry<'_>, now: Timestamp) {
+fn push(table: &mut Table, entry: &Entry<'_>, claim_times: &BTreeMap<String, Timestamp>, now: Timestamp) {
     let (name, node, volume, summary) = match entry {
         Entry::Listed(volume, summary) => (volume.name.as_str(), &volume.node, Some(&**volume), *summary),
         Entry::Disputed(volume) => (volume.name.as_str(), &volume.node, Some(&**volume), None),
@@ -283,6 +290,12 @@ fn push(table: &mut Table, entry: &Entry<'_>, now: Timestamp) {
     if let Some(summary) = summary {
         add_policy(&mut json, summary);
     }
+    let created_at = volume
+        .map(|volume| volume.created_at)
+        .or(claim_times.get(name).copied());
+    if let Some(at) = created_at {
+        json["created_at"] = json!(at);
+    }
     let protection = summary.and_then(|summary| summary.protection.as_ref());
     let cells = [
         Some(name.to_string()),
@@ -292,14 +305,23 @@ fn push(table: &mut Table, entry: &Entry<'_>, now: Timestamp) {
         protection.and_then(|protection| backup_cell(protection, now)),
         protection.and_then(|protection| standby_cell(protection, now)),
         summary.and_then(|summary| summary.storage_class.clone()),
-        volume.map(|volume| volume.users.join(", ")),
-        volume.map(|volume| age::ago(now, volume.created_at)),
+        volume
+            .map(|volume| volume.users.join(", "))
+            .or_else(|| csi_user(summary?)),
+        created_at.map(|at| age::ago(now, at)),
         volume.map(|volume| volume.path.clone()),
     ];
     table.push(name, cells.map(Option::unwrap_or_default), json);
     if let Some(volume) = volume {
         table.add_docker(volumes::docker(volume));
     }
+}
+
+/// Returns a service that mounts an attached CSI volume.
+fn csi_user(summary: &VolumeSummary) -> Option<String> {
+    let service = &summary.volume.as_ref()?.status.as_ref()?.service;
+    let is_mounted = summary.storage_class.is_some() && !summary.node.is_empty() && !service.is_empty();
+    is_mounted.then(|| format!("{}/{service}", summary.namespace))
 }
 
 /// Adds the class, the size limit, the backups and the standby copy to a volume's JSON.
@@ -404,7 +426,7 @@ mod tests {
             recorded("logs", "logs", "c", "unreachable"),
             recorded(slot.trim_end_matches('.'), "", "a", "retained"),
         ];
-        let table = table(join(volumes, &summaries), false, true, Timestamp(0));
+        let table = table(join(volumes, &summaries), &BTreeMap::new(), false, true, Timestamp(0));
         let rows = table.rows.iter().map(|row| [0, 1, 3].map(|at| row.cells[at].as_str()));
         let expected = [
             [anonymous.as_str(), "a", "retained"],

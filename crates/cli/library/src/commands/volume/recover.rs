@@ -252,8 +252,31 @@ async fn undelete_csi(global: &Global, client: &Client, wanted: Vec<(&str, ApiEr
         };
         client.cluster().undelete_volume(&request).await?;
         output::emit(&format!("volume {}: recovered from {}\n", entry.volume, entry.copy))?;
+        for note in other_copies(entry, &trash) {
+            output::note(&note);
+        }
     }
     Ok(())
+}
+
+/// Describes the other deleted copies of a recovered CSI volume, and how to switch to each.
+fn other_copies(recovered: &RecoverableVolume, trash: &[RecoverableVolume]) -> Vec<String> {
+    let others = trash
+        .iter()
+        .filter(|other| other.volume == recovered.volume && other.copy != recovered.copy && other.obstacle.is_empty());
+    let describe = |other: &RecoverableVolume| {
+        let RecoverableVolume { volume, copy, .. } = other;
+        let order = if other.expires_at_ms < recovered.expires_at_ms {
+            "earlier"
+        } else {
+            "later"
+        };
+        format!(
+            "another copy was deleted {order}; to use that instead, run `gantry volume rm {volume}`, and then \
+             `gantry volume undelete {copy}`; `gantry volume ls --deleted` shows its expiry"
+        )
+    };
+    others.map(describe).collect()
 }
 
 /// Returns the copy among `candidates` that a name selects. A name from the manifest denotes a volume of the current project.
@@ -276,4 +299,26 @@ fn choose<'a>(global: &Global, name: &str, candidates: &'a [Volume], all: &[Volu
         })?;
     copy.check_undelete(all)?;
     Ok(copy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn undelete_names_the_other_copies_of_the_same_volume() {
+        let copies = [("data", "empty", 2), ("data", "full", 1), ("logs", "unrelated", 1)];
+        let trash = copies.map(|(volume, copy, expires_at_ms)| RecoverableVolume {
+            volume: volume.to_string(),
+            copy: copy.to_string(),
+            expires_at_ms,
+            ..RecoverableVolume::default()
+        });
+        let notes = other_copies(&trash[0], &trash);
+        assert_eq!(notes.len(), 1);
+        assert!(
+            notes[0].contains("earlier") && notes[0].contains("undelete full`"),
+            "{notes:?}"
+        );
+    }
 }

@@ -114,6 +114,8 @@ fn a_backup_is_restored_after_the_volume_has_changed_its_node() {
     run(&site, "db.1", "grep '^/dev/loop.* /data ' /proc/mounts");
     site.gantry(&format!("compose -f {path} down"));
     site.until_released();
+    site.gantry("volume backup shop_PVC.data");
+    site.until_released();
 }
 
 /// The steps of "Move local data to a storage class" in `docs/volumes.md`.

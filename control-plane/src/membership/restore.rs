@@ -8,6 +8,7 @@ use std::{fs, io};
 
 use futures::future::join_all;
 use gantry_env::{Env, FreshIds, WriteOptions, sync_dir, write_atomic};
+use gantry_kube_translate::csi_volumes::recovery::retain_released;
 use gantry_model::event::EventKind;
 use gantry_model::object::{ClusterRecord, IdentityRecord, Recovery, RecoveryHold, Role};
 use gantry_model::version::VersionRange;
@@ -74,7 +75,7 @@ pub async fn restore(
         cluster.keys.data_key_generation += 1;
         message.push_str("; removed the unlock key");
     }
-    let mut transaction = takeover(&backup.state, cluster, id, backup.servers, now);
+    let mut transaction = takeover(&backup.state, cluster, id, backup.servers, env);
     transaction.ops.push(warning(message));
     for (identity, name) in [(&server, advertise), (&admin, "restored-admin")] {
         let record = IdentityRecord::new(identity.role, &identity.id, name, now, identity.peer()?.not_after);
@@ -127,7 +128,7 @@ pub(crate) async fn force_new_cluster(
     config: &ServerConfig,
     options: &Options,
     channels: &Channels,
-    now: Timestamp,
+    env: &dyn Env,
 ) -> Result<(), ApiError> {
     let marker = config.data_dir.join(FORCED_FILE);
     match (config.force_new_cluster, marker.exists()) {
@@ -145,14 +146,14 @@ pub(crate) async fn force_new_cluster(
             Ok(())
         }
         (true, false) => {
-            drop_other_members(options, channels, now).await?;
+            drop_other_members(options, channels, env).await?;
             // After a crash before this write, the next start finds no other member.
             write_atomic(&marker, b"", WriteOptions::PRIVATE).map_err(|error| failed(&marker, &error))
         }
     }
 }
 
-async fn drop_other_members(options: &Options, channels: &Channels, now: Timestamp) -> Result<(), ApiError> {
+async fn drop_other_members(options: &Options, channels: &Channels, env: &dyn Env) -> Result<(), ApiError> {
     let history = gantry_raft::read_history(options).await?;
     let cluster = cluster_of(&history.state)?.clone();
     if history.state.is_revoked(&options.id.to_string()) {
@@ -185,7 +186,7 @@ async fn drop_other_members(options: &Options, channels: &Channels, now: Timesta
         time(last_event),
         plural(history.unconfirmed, "write")
     );
-    let mut transaction = takeover(&history.state, cluster, options.id, former, now);
+    let mut transaction = takeover(&history.state, cluster, options.id, former, env);
     transaction.ops.push(warning(message.clone()));
     let term = history.term + 1;
     gantry_raft::write_new_cluster(options, apply(history.state, term, &transaction)?, term).await?;
@@ -221,8 +222,9 @@ fn takeover(
     mut cluster: ClusterRecord,
     own: ServerId,
     former_servers: Vec<(ServerId, String)>,
-    now: Timestamp,
+    env: &dyn Env,
 ) -> Transaction {
+    let now = env.now();
     let mut transaction = Transaction::new(now, Vec::new());
     let enrolled = state.identities().filter(|record| record.role == Role::Server);
     let members = former_servers.iter().map(|(id, _)| id.to_string());
@@ -235,6 +237,7 @@ fn takeover(
     let tokens = state.tokens().map(|token| Op::Delete(Key::Token(token.id)));
     transaction.ops.extend(tokens);
     transaction.ops.extend(gantry_leader::suspend_volumes(state, now));
+    transaction.ops.extend(retain_released(state, env));
     transaction
         .ops
         .extend(gantry_leader::tasks::machines::suspend(state, now));

@@ -130,7 +130,7 @@ async fn serve(config: ServerConfig, keys: Keyring, shutdown: &CancellationToken
         options.keep_entries = options.keep_entries.min(entries.get());
     }
     let fence = Fence::open(&config.data_dir, server)?;
-    restore::force_new_cluster(&config, &options, &channels, env.now()).await?;
+    restore::force_new_cluster(&config, &options, &channels, env.as_ref()).await?;
     let peer_builds = Arc::<PeerBuilds>::default();
     let peer_addresses = Arc::<PeerAddresses>::default();
     let transport = GrpcTransport::new(channels.clone(), peer_builds.clone(), peer_addresses.clone());

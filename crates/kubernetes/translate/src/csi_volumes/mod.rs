@@ -4,6 +4,7 @@
 
 mod admission;
 pub(crate) mod quota;
+pub mod recovery;
 pub mod trash;
 
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};

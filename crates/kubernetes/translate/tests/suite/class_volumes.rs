@@ -422,3 +422,17 @@ fn a_start_on_an_empty_volume_names_the_former_data() {
     down(&mut stopped);
     assert!(warnings(&stopped, without_class).contains("remains in volume default_PVC.data"));
 }
+
+#[test]
+fn a_restore_cancels_the_pending_deletion_of_a_released_volume() {
+    let retain =
+        |cluster: &Cluster| csi_volumes::recovery::retain_released(cluster.state(), &Seeded::new(2, cluster.now()));
+    assert!(retain(&running()).is_empty());
+    let mut cluster = trashed();
+    expire_all(&mut cluster);
+    assert_eq!(disk(&cluster), "Released Delete");
+    let transaction = Transaction::new(cluster.now(), retain(&cluster));
+    cluster.commit_natively(transaction).unwrap();
+    assert_eq!(disk(&cluster), "Released Retain");
+    assert_eq!(count_events(&cluster, "cancelled the pending deletion"), 1);
+}

@@ -8,11 +8,12 @@
 //! drained, both stop. The first successor may go to any node with the driver, and the second follows it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use gantry_model::NodeId;
 use gantry_model::csi::{CsiPhase, CsiVolume};
 use gantry_model::object::{Availability, Node, Replica};
-use gantry_model::spec::ServiceSpec;
+use gantry_model::spec::{MountKind, ServiceSpec};
 use gantry_scheduler::{AttachLimit, CsiDemand, VolumeDemand, satisfies_any};
 use gantry_state::State;
 
@@ -187,6 +188,18 @@ pub(crate) fn may_serve_volumes(state: &State, spec: &ServiceSpec, node: &Node) 
         .csi_attachments_on(node.id)
         .any(|attachment| attachment.phase <= CsiPhase::Releasing)
         || specs.any(|other| inline_drivers(&other).next().is_some())
+}
+
+/// Like [`may_serve_volumes`], for a node with a `NoExecute` taint. That still evicts the services without access to the mounts.
+pub(crate) fn outlasts_taint(state: &State, spec: &ServiceSpec, node: &Node) -> bool {
+    if node.metadata.tainted_at.is_empty() || spec.mode.is_job() {
+        return false;
+    }
+    let mut mounts = spec.containers().flat_map(|container| &container.mounts);
+    let kubelet = Path::new("/var/lib/kubelet");
+    let has_access = mounts
+        .any(|mount| matches!(&mount.kind, MountKind::Bind { source, .. } if Path::new(source).starts_with(kubelet)));
+    has_access && may_serve_volumes(state, spec, node)
 }
 
 fn uses_driver(state: &State, spec: &ServiceSpec) -> bool {

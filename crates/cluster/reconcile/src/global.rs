@@ -32,7 +32,8 @@ pub(crate) fn slots(state: &State, service: &Service) -> DesiredSlots {
             }
             // A `NoSchedule` taint does not evict existing replicas.
             (NodeStatus::Ready, Availability::Pause | Availability::Active)
-                if may_stay(node, &service.spec, isolation).is_ok() =>
+                if may_stay(node, &service.spec, isolation).is_ok()
+                    || csi_placement::outlasts_taint(state, &service.spec, node) =>
             {
                 wanted.frozen.insert(Slot::Node(node.id));
             }

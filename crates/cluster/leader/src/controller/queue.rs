@@ -151,8 +151,8 @@ impl Work {
                     .extend(gantry_reconcile::dependencies(state, gone).map(|dependency| dependency.id));
             }
             if frees_resources(change) {
-                // Global services leave a drained node last.
-                if is_on_drained_node(state, change) {
+                // Global services leave a drained node last, and drivers a tainted one.
+                if is_on_evicting_node(state, change) {
                     self.dirty.extend(self.per_node.iter().copied());
                 }
                 self.dirty.extend(std::mem::take(&mut self.unschedulable));
@@ -615,12 +615,12 @@ fn progress(change: &Change) -> Option<ServiceId> {
         .map(|(service, ..)| service)
 }
 
-fn is_on_drained_node(state: &State, change: &Change) -> bool {
+fn is_on_evicting_node(state: &State, change: &Change) -> bool {
     let Some(Object::Replica(replica)) = change.before.as_deref() else {
         return false;
     };
     let node = replica.node.and_then(|id| state.node(id));
-    node.is_some_and(|node| node.availability == Availability::Drain)
+    node.is_some_and(|node| node.availability == Availability::Drain || !node.metadata.tainted_at.is_empty())
 }
 
 /// Whether a replica released its resources.

@@ -451,3 +451,28 @@ fn the_former_files_expire_only_after_a_complete_restore() {
         assert!(find_local(state, DATA).unwrap_err().hint.contains("volume inspect"));
     }
 }
+
+#[test]
+fn a_taint_evicts_the_driver_after_its_volumes_are_unstaged() {
+    let mut cluster = with_driver_on(&["n1"]);
+    let pod = json!({
+        "containers": [{"name": "main", "volumeMounts": [{"name": "pods", "mountPath": "/pods"}]}],
+        "volumes": [{"name": "pods", "hostPath": {"path": "/var/lib/kubelet/pods"}}],
+    });
+    cluster.apply(
+        "DaemonSet/driver",
+        &json!({"spec": {"template": {"spec": pod}}}).to_string(),
+    );
+    cluster.apply("DaemonSet/other", "{}");
+    bind(&mut cluster, "data");
+    deploy(&mut cluster, 1);
+    register(&mut cluster, "n2", None);
+    let count = |cluster: &Cluster| nodes(cluster).iter().filter(|node| *node == "n1").count();
+    assert_eq!(count(&cluster), 3);
+    cluster.apply("Node/n1", "spec: {taints: [{key: repair, effect: NoExecute}]}");
+    cluster.wait(10);
+    assert_eq!(count(&cluster), 1);
+    release(&mut cluster, "n1");
+    cluster.wait(10);
+    assert_eq!(count(&cluster), 0);
+}

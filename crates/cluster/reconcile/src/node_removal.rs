@@ -11,16 +11,27 @@ use gantry_state::{Key, Op, State};
 
 use crate::waking::has_slept;
 
-/// The directories that an agent maintains for CSI drivers and log shippers.
-const KUBELET_DIRECTORIES: [&str; 3] = ["/var/lib/kubelet", "/var/log/pods", "/var/log/containers"];
+/// The directories in which drivers and log shippers expect the files of a kubelet.
+const KUBELET_DIRECTORIES: [&str; 7] = [
+    "/var/lib/kubelet/device-plugins",
+    "/var/lib/kubelet/plugins",
+    "/var/lib/kubelet/plugins_registry",
+    "/var/lib/kubelet/pod-resources",
+    "/var/lib/kubelet/pods",
+    "/var/log/pods",
+    "/var/log/containers",
+];
 
 /// Returns whether storage is a host path with the node's own sockets, mounts or logs, which no other node needs. Other
-/// directories below `/var/log` belong to applications.
+/// directories below `/var/log` and `/var/lib/kubelet` belong to applications.
 #[must_use]
 pub fn is_node_directory(kind: LocalKind, name: &str) -> bool {
     let path = Path::new(name);
     kind == LocalKind::Bind
-        && (path == Path::new("/var/log") || KUBELET_DIRECTORIES.iter().any(|directory| path.starts_with(directory)))
+        && !path.iter().any(|part| part == "..")
+        && (path == Path::new("/var/log")
+            || path == Path::new("/var/lib/kubelet")
+            || KUBELET_DIRECTORIES.iter().any(|directory| path.starts_with(directory)))
 }
 
 /// Describes the data that prevents the removal of a node.

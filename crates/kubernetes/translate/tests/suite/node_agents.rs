@@ -131,6 +131,8 @@ fn the_directories_of_drivers_and_shippers_do_not_prevent_the_removal_of_a_node(
         ("/var/log/", 0),
         ("/dev", 0),
         ("/var/log/shop", 1),
+        ("/var/lib/kubelet/", 0),
+        ("/var/lib/kubelet/shop", 1),
     ] {
         let mut cluster = Cluster::new();
         cluster.apply("Pod/agent", &mounting(json!({"hostPath": {"path": path}}), json!({})));

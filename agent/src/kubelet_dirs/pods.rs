@@ -22,12 +22,14 @@ use gantry_model::limits::truncate;
 use gantry_model::spec::container_run_id;
 use gantry_model::{ApiError, Name};
 use gantry_sys::mount::{MountChange, Propagation, attach, change, clone_tree};
+use gantry_sys::path::{Kind, Resolve, proc_path};
 use gantry_sys::tree::open_directory;
 use nix::errno::Errno;
 use nix::fcntl::AT_FDCWD;
 use nix::mount::{MntFlags, umount2};
+use nix::sys::stat::{Mode, fchmod};
 
-use super::{KubeletDirs, OWNER_LINK, create_dir, entries, mount_id};
+use super::{DIR_MODE, KubeletDirs, OWNER_LINK, create_dir, entries, mount_id};
 use crate::data_dir::{delete, io_error};
 
 const REPLICA_LINK: &str = "gantry-replica";
@@ -146,13 +148,11 @@ impl KubeletDirs {
         let namespace = name_part(item.namespace.as_str());
         let pod = name_part(&item.pod_name());
         let container = name_part(container.as_str());
-        let dir = self
-            .pod_logs()
-            .join(format!("{namespace}_{pod}_{}/{container}", item.pod_uid()));
-        let path = dir.join(format!("{restarts}.log"));
+        let dir = PathBuf::from(format!("{namespace}_{pod}_{}/{container}", item.pod_uid()));
+        let name = format!("{restarts}.log");
+        let path = self.pod_logs().join(&dir).join(&name);
         // A shipper may ignore a link that dangles at first.
-        let created =
-            create_dir(&dir).and_then(|()| OpenOptions::new().create(true).append(true).mode(0o640).open(&path));
+        let created = create_log_file(&self.pod_logs(), &dir, &name);
         created.map_err(|error| io_error("create", &path, &error))?;
         let stem = format!("{pod}_{namespace}_{container}-{id}");
         let link = format!("{}.log", truncate(&stem, LINK_STEM_BYTES_MAX));
@@ -188,8 +188,7 @@ impl KubeletDirs {
     }
 
     fn is_log_of_removed_pod(&self, dir: &Path) -> bool {
-        let parts = dir.file_name().and_then(|name| name.to_str()?.rsplit_once('_'));
-        parts.is_some_and(|(_, uid)| !PodDir(self.pods().join(uid)).is_in_use())
+        uid_of_logs(dir).is_some_and(|uid| !PodDir(self.pods().join(uid)).is_in_use())
     }
 
     /// Returns the directories beneath `var`, if the agent with this data directory owns them. Changes nothing.
@@ -202,7 +201,9 @@ impl KubeletDirs {
     /// Removes all pods, whose containers must have stopped, and gives up the directories unless a pod remains.
     pub(crate) fn release(&self) -> Result<(), ApiError> {
         entries(&self.pods()).try_for_each(|dir| PodDir(dir).remove())?;
-        entries(&self.pod_logs()).try_for_each(|dir| remove_logs(&dir))?;
+        entries(&self.pod_logs())
+            .filter(|dir| uid_of_logs(dir).is_some())
+            .try_for_each(|dir| remove_logs(&dir))?;
         let mut links = entries(&self.container_logs()).filter(|link| !link.exists());
         links.try_for_each(|link| delete(&link))?;
         match entries(&self.pods()).next() {
@@ -210,6 +211,24 @@ impl KubeletDirs {
             None => delete(&self.root().join(OWNER_LINK)),
         }
     }
+}
+
+/// Follows no symlink beneath `root`, to which shippers can write.
+fn create_log_file(root: &Path, dir: &Path, name: &str) -> io::Result<()> {
+    create_dir(root)?;
+    let mode = Mode::from_bits_truncate(DIR_MODE);
+    let dir = Resolve::NoSymlinks.ensure(fs::File::open(root)?, dir, Kind::Directory, |new| fchmod(new, mode))?;
+    let path = proc_path(&dir).join(name);
+    match OpenOptions::new().create_new(true).append(true).mode(0o640).open(&path) {
+        Err(_) if path.symlink_metadata().is_ok_and(|existing| existing.is_file()) => Ok(()),
+        created => created.map(drop),
+    }
+}
+
+/// Returns the UID in `NAMESPACE_POD_UID`. Nothing else is deleted, because `/var/log/pods` itself may be a symlink.
+fn uid_of_logs(dir: &Path) -> Option<&str> {
+    let uid = dir.file_name()?.to_str()?.splitn(3, '_').nth(2)?;
+    uid.split('-').map(str::len).eq([8, 4, 4, 4, 12]).then_some(uid)
 }
 
 /// Shippers split file names at underscores. With one in its name, a service could pass its lines off as those of another namespace.

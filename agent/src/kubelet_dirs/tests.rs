@@ -82,3 +82,24 @@ fn unmounting_a_volume_leaves_the_hosts_mounts_beneath_its_source() {
     pod.unmount_volumes().unwrap();
     nix::mount::umount(&disk).expect("it is still mounted");
 }
+
+#[test]
+fn symlinks_among_the_logs_do_not_expose_other_files() {
+    let var = tempfile::tempdir().unwrap();
+    let dirs = KubeletDirs::beneath(var.path());
+    let data = var.path().join("volumes/shop_db_data");
+    create_dir(&data).unwrap();
+    let item = crate::testing::replica(1);
+    let container = &item.spec.template.first().name;
+    let log = dirs.create_log(&item, container, 0).unwrap();
+    dirs.create_log(&item, container, 0).unwrap();
+    for (path, target) in log.ancestors().zip([data.join("file"), data.clone(), data.clone()]) {
+        gantry_sys::tree::remove_all(path).unwrap();
+        symlink(target, path).unwrap();
+        dirs.create_log(&item, container, 0).unwrap_err();
+    }
+    gantry_sys::tree::remove_all(dirs.pod_logs()).unwrap();
+    symlink(data.parent().unwrap(), dirs.pod_logs()).unwrap();
+    dirs.collect(&mut BTreeSet::new(), true).unwrap();
+    assert_eq!(fs::read_dir(data).unwrap().count(), 0);
+}

@@ -5,9 +5,12 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use gantry_sys::path::{Resolve, proc_path};
+use nix::fcntl::OFlag;
 use nix::sys::statvfs::fstatvfs;
 
 /// The kubelet's default `containerLogMaxSize`. With a container's own, smaller limit, files could be gone before a shipper sees them.
@@ -20,6 +23,10 @@ const FREE_BYTES_MIN: u64 = 512 << 20;
 /// The log of one run, in a directory that holds only the logs of its container.
 #[derive(Debug)]
 pub(crate) struct PodLog {
+    /// The path in the plan.
+    location: PathBuf,
+    dir: OwnedFd,
+    /// The path by way of `dir`, which no symlink can redirect.
     path: PathBuf,
     file: File,
     size: u64,
@@ -28,10 +35,27 @@ pub(crate) struct PodLog {
 }
 
 impl PodLog {
-    pub(crate) fn open(path: &Path) -> io::Result<Self> {
-        let file = OpenOptions::new().create(true).append(true).mode(0o640).open(path)?;
+    /// Follows no symlink in the final `POD/CONTAINER/FILE`, to which shippers can write.
+    pub(crate) fn open(location: &Path) -> io::Result<Self> {
+        let invalid = io::ErrorKind::InvalidInput;
+        let root = location.ancestors().nth(3).ok_or(invalid)?;
+        let parent = location.strip_prefix(root).ok().and_then(Path::parent).ok_or(invalid)?;
+        let dir = Resolve::NoSymlinks.open(File::open(root.join("."))?, parent, OFlag::O_PATH)?;
+        let path = proc_path(&dir).join(location.file_name().ok_or(invalid)?);
+        let flags = OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
+        let file = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .mode(0o640)
+            .custom_flags(flags.bits())
+            .open(&path)?;
+        if !file.metadata()?.is_file() {
+            return Err(invalid.into());
+        }
         let log = Self {
-            path: path.to_path_buf(),
+            location: location.to_path_buf(),
+            dir,
+            path,
             size: file.metadata()?.len(),
             file,
             is_failing: false,
@@ -75,13 +99,12 @@ impl PodLog {
         if self.path.exists() {
             fs::rename(&self.path, rotated)?;
         }
-        *self = Self::open(&self.path)?;
+        *self = Self::open(&self.location)?;
         Ok(())
     }
 
     fn delete_old_files(&self) {
-        let Some(dir) = self.path.parent() else { return };
-        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+        let entries = fs::read_dir(proc_path(&self.dir)).into_iter().flatten().flatten();
         let mut old: Vec<_> = entries
             .filter(|entry| entry.path() != self.path)
             .filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path())))
@@ -102,7 +125,29 @@ impl PodLog {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::symlink;
+
     use super::*;
+
+    #[test]
+    fn symlinks_redirect_neither_writes_nor_deletions() {
+        let outside = tempfile::tempdir().unwrap();
+        for number in 0..=FILES_MAX {
+            fs::write(outside.path().join(number.to_string()), "").unwrap();
+        }
+        let pod = tempfile::tempdir().unwrap();
+        let dir = pod.path().join("main");
+        fs::create_dir(&dir).unwrap();
+        symlink(outside.path().join("0"), dir.join("1.log")).unwrap();
+        PodLog::open(&dir.join("1.log")).unwrap_err();
+
+        let mut log = PodLog::open(&dir.join("0.log")).unwrap();
+        fs::rename(&dir, pod.path().join("former")).unwrap();
+        symlink(outside.path(), &dir).unwrap();
+        log.delete_old_files();
+        log.rotate("2026-11-23T10:37:56Z").unwrap_err();
+        assert_eq!(fs::read_dir(outside.path()).unwrap().count(), FILES_MAX + 1);
+    }
 
     #[test]
     fn a_record_that_a_full_disk_has_torn_does_not_damage_the_next() {

@@ -5,7 +5,7 @@ use gantry_model::resource::{Kind, ResourceKey, Spec};
 use gantry_model::spec::IngressRule;
 use serde_json::{Value, json};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, assert_refused};
 
 const EXTERNAL_AUTH: &str = "metadata: {annotations: {nginx.ingress.kubernetes.io/auth-url: 'http://192.0.2.1/'}}";
 
@@ -88,4 +88,24 @@ fn an_invalid_path_closes_its_host_and_does_not_block_the_class() {
     create_class(&mut cluster);
     cluster.assert_warned("Ingress default/web: is not served as written");
     assert_eq!(served(&cluster), ["shop.test fails"]);
+}
+
+#[test]
+fn an_editors_ingress_inherits_no_reserved_alias() {
+    let alias = |host: &str| {
+        json!({"metadata": {"annotations": {"nginx.ingress.kubernetes.io/server-alias": host}}}).to_string()
+    };
+    let mut cluster = Cluster::new();
+    create_class(&mut cluster);
+    apply_as_editor(&mut cluster, &ingress(&["shop.test"], "/login"));
+    cluster.apply("Ingress/offers", &ingress(&["shop.test"], "/offers"));
+    cluster.apply("Ingress/offers", &alias("free.test"));
+    assert_eq!(served(&cluster), ["shop.test forwards", "free.test forwards"]);
+    assert_refused(
+        cluster.try_apply("Ingress/offers", &alias("*.bank.test")),
+        403,
+        "reserved host",
+    );
+    cluster.apply("Ingress/web", &ingress(&["shop.test", "*.bank.test"], "/login"));
+    cluster.apply("Ingress/offers", &alias("*.bank.test"));
 }

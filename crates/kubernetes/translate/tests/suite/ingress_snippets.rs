@@ -402,3 +402,11 @@ fn an_alias_without_paths_is_reported() {
     cluster.apply("Ingress/web", ingress);
     cluster.assert_warned("no effect without a path");
 }
+
+#[test]
+fn an_alias_claims_no_further_host_through_a_www_redirect() {
+    for cluster in in_each_order(("server-alias", "www.bank.test"), ("from-to-www-redirect", "true")) {
+        let has_host = |host: &str| rules(&cluster).iter().any(|rule| rule.host.to_string() == host);
+        assert!(has_host("www.a.test") && !has_host("bank.test"));
+    }
+}

@@ -5,12 +5,12 @@
 //!
 //! **Invariant:** an adopted Ingress that is not approved gets only what an editor can assign, whichever user causes the adoption.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_auth::{Attributes, Authorizer, Scope, resource, verb};
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_leader::admission::policy;
-use gantry_model::resource::{Resource, RouteSpec, Spec};
+use gantry_model::resource::{Kind, Resource, ResourceKey, RouteSpec, Spec};
 use gantry_model::spec::IngressRule;
 use gantry_model::{ApiError, Name};
 use gantry_state::{Claimant, State};
@@ -117,6 +117,45 @@ fn check(write: &Write<'_>, route: Part<'_>, rules: &[IngressRule], has_approval
     let owner = document::stored(write.state(), route.resource, route.key).map(document::as_owner);
     let mut admitted = route.admit(write, spec_of(rules.to_vec()), owner)?;
     policy::check_write(write.state(), &mut admitted.transaction, has_approval)
+}
+
+/// Refuses an alias that has given a reserved host to the paths of another Ingress, which is not approved.
+pub(super) fn check_inherited_hosts(before: &State, state: &State, ingress: &Value) -> Result<(), Status> {
+    let key = ObjectKey::of(ingress);
+    let namespace = state.resource(&ResourceKey::new(Kind::Namespace, "", &key.namespace));
+    if namespace.is_some_and(policy::is_privileged) || is_approved(state, ingress) {
+        return Ok(());
+    }
+    let known = BTreeSet::from_iter(stored_rules(before, &key).iter().map(|rule| &rule.host));
+    for rule in stored_rules(state, &key)
+        .iter()
+        .filter(|rule| !known.contains(&rule.host))
+    {
+        if is_reserved(
+            state,
+            &key,
+            &IngressRule::new(rule.host.clone(), rule.path.clone(), None),
+        ) {
+            let reason = format!(
+                "an editor has written it, and it would inherit the reserved host {} from server-alias: \
+                 an administrator must first add that host to its rules",
+                rule.host
+            );
+            return Err(Status::forbidden(
+                ResourceType::named(KubeKind::Ingress),
+                &key.name,
+                reason,
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn stored_rules<'a>(state: &'a State, key: &ObjectKey) -> &'a [IngressRule] {
+    match route_of(key).stored(state).map(|route| &route.spec) {
+        Some(Spec::Route(route)) => route.rules.as_slice(),
+        _ => &[],
+    }
 }
 
 fn is_reserved(state: &State, key: &ObjectKey, rule: &IngressRule) -> bool {

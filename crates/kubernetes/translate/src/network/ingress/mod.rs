@@ -196,6 +196,7 @@ pub(crate) fn follow_class(write: &mut Write<'_>, class: &str) -> Result<(), Sta
 fn follow_hosts(write: &mut Write<'_>, before: &State, old: Option<&Value>, ingress: &Value) -> Result<(), Status> {
     for sibling in outdated_siblings(write, before, old, ingress) {
         refresh(write, &sibling)?;
+        adoption::check_inherited_hosts(before, write.state(), &sibling)?;
     }
     Ok(())
 }

@@ -204,7 +204,10 @@ impl Translation<'_> {
                 rule.backends = vec![self.backend("spec.defaultBackend", ingress.at("spec.defaultBackend"))];
                 self.rules.push(rule);
             }
-            self.add_www_redirect(host, &hosts)?;
+            // Another author may have chosen an alias.
+            if shared.contains_key(host) {
+                self.add_www_redirect(host, &hosts)?;
+            }
             self.add_passthrough(host)?;
             self.add_certificate_rule(host)?;
         }

@@ -410,3 +410,13 @@ fn an_alias_claims_no_further_host_through_a_www_redirect() {
         assert!(has_host("www.a.test") && !has_host("bank.test"));
     }
 }
+
+#[test]
+fn a_protected_path_still_matches_itself_on_a_host_with_expressions() {
+    for path in ["/a+b", "/odata/$metadata"] {
+        let mut cluster = Cluster::new();
+        assert_eq!(try_apply(&mut cluster, "other", path, &[DENIED]), Ok(()));
+        assert_eq!(try_apply(&mut cluster, "web", "/", &[("use-regex", "true")]), Ok(()));
+        assert_eq!(outcome(rules(&cluster), path), "403");
+    }
+}

@@ -146,6 +146,8 @@ enum Pass {
     Alias,
     /// On a host with expressions, ingress-nginx reads an `Exact` path as one too, so its protections cover more.
     Widened,
+    /// As an expression, a path such as `/a+b` does not match itself, and would lose its protections.
+    Literal,
 }
 
 struct Translation<'a> {
@@ -192,6 +194,7 @@ impl Translation<'_> {
         for (index, own, shared) in listed.iter().filter(|(.., shared)| is_restricted && shared.uses_regex) {
             for host in [own].into_iter().chain(&shared.aliases) {
                 self.add_paths(*index, host, shared, Pass::Widened)?;
+                self.add_paths(*index, host, shared, Pass::Literal)?;
             }
         }
         if hosts.is_empty() {
@@ -293,7 +296,13 @@ impl Translation<'_> {
         self.add_app_root(host)?;
         let start = self.rules.len();
         for (position, path) in paths.iter().enumerate() {
-            if pass == Pass::Widened && path.text("pathType") != "Exact" {
+            let text = path.text("path");
+            let is_included = match pass {
+                Pass::Listed | Pass::Alias => true,
+                Pass::Widened => path.text("pathType") == "Exact",
+                Pass::Literal => text.contains(REGEX_OPERATORS) || text.contains('+'),
+            };
+            if !is_included {
                 continue;
             }
             let at = format!("spec.rules[{index}].http.paths[{position}]");
@@ -325,8 +334,8 @@ impl Translation<'_> {
         match pass {
             _ if challenge_token(text).is_some() => Ok(alone),
             Pass::Widened => self.pattern(&json!({"path": text, "pathType": "Prefix"}), true),
-            _ if shared.uses_regex && !is_regex => self.pattern(path, true),
-            Pass::Listed | Pass::Alias => Ok(alone),
+            Pass::Listed | Pass::Alias if shared.uses_regex && !is_regex => self.pattern(path, true),
+            Pass::Listed | Pass::Alias | Pass::Literal => Ok(alone),
         }
     }
 

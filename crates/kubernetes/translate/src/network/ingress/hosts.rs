@@ -50,12 +50,7 @@ impl Contributor {
     fn read(state: &State, key: &ObjectKey) -> Option<Self> {
         let resource = ResourceType::named(KubeKind::Ingress);
         let stored = document::stored(state, resource, key)?;
-        let Spec::Generic(generic) = &stored.spec else {
-            return None;
-        };
-        // Most documents need not be parsed.
-        let text = std::str::from_utf8(&generic.body.0).ok()?;
-        if !ANNOTATIONS.iter().any(|name| text.contains(*name)) {
+        if !mentions(state, key, &ANNOTATIONS) {
             return None;
         }
         let ingress = document::value_of(resource, stored);
@@ -79,6 +74,15 @@ impl Contributor {
             has_backend_secret,
         })
     }
+}
+
+/// Returns whether an Ingress may have one of these annotations, without parsing it.
+fn mentions(state: &State, key: &ObjectKey, annotations: &[&str]) -> bool {
+    let stored = document::stored(state, ResourceType::named(KubeKind::Ingress), key);
+    let Some(Spec::Generic(generic)) = stored.map(|stored| &stored.spec) else {
+        return false;
+    };
+    std::str::from_utf8(&generic.body.0).is_ok_and(|text| annotations.iter().any(|name| text.contains(*name)))
 }
 
 fn host_of(rule: &Value) -> Option<HostPattern> {
@@ -126,7 +130,19 @@ pub(super) fn ingresses(state: &State, hosts: &BTreeSet<HostPattern>) -> BTreeSe
 /// Merges what the selected Ingresses set for these hosts. Each host gets an entry.
 pub(super) fn merged(state: &State, hosts: &BTreeSet<HostPattern>, is_selected: impl Fn(&ObjectKey) -> bool) -> Hosts {
     let keys = ingresses(state, hosts).into_iter().filter(is_selected);
-    let mut contributors = Vec::from_iter(keys.filter_map(|key| Contributor::read(state, &key)));
+    let mut contributors = Vec::new();
+    let mut without_regex = hosts.clone();
+    for key in keys {
+        // Many Ingresses of a host may have `rewrite-target`, and only the first changes the result.
+        let is_relevant = rules_by_host(state, &key)
+            .into_keys()
+            .any(|host| without_regex.contains(host))
+            || mentions(state, &key, &["server-alias", "server-snippet"]);
+        if is_relevant && let Some(contributor) = Contributor::read(state, &key) {
+            without_regex.retain(|host| contributor.hosts.get(host).is_none_or(|settings| !settings.uses_regex));
+            contributors.push(contributor);
+        }
+    }
     contributors.sort_by(|first, second| first.created_at.cmp(&second.created_at));
     let mut all: Hosts = hosts
         .iter()
@@ -203,7 +219,11 @@ pub(super) struct Difference {
 pub(super) fn differences(state: &State, ingress: &Value) -> Vec<Difference> {
     let own = ObjectKey::of(ingress);
     let keys = ingresses(state, &names(ingress));
-    let contributors = Vec::from_iter(keys.iter().filter_map(|key| Contributor::read(state, key)));
+    let is_shared = keys.iter().any(|key| key.namespace != own.namespace);
+    let relevant = keys
+        .iter()
+        .filter(|key| is_shared || mentions(state, key, &["proxy-ssl-secret"]));
+    let contributors = Vec::from_iter(relevant.filter_map(|key| Contributor::read(state, key)));
     let mut found = Vec::new();
     for from in &contributors {
         let others = keys.iter().filter(|to| (from.key == own) != (**to == own));

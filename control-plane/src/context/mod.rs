@@ -12,6 +12,7 @@ mod dialer;
 mod instruments;
 mod isolation;
 pub mod lookup;
+mod namespace_locks;
 mod peer_addresses;
 mod peer_builds;
 mod pending_tunnels;
@@ -44,6 +45,7 @@ use self::comparisons::Comparisons;
 pub use self::instruments::Instruments;
 pub(crate) use self::isolation::Cost;
 use self::isolation::Isolation;
+use self::namespace_locks::NamespaceLocks;
 pub use self::peer_addresses::PeerAddresses;
 pub use self::peer_builds::{Build, PeerBuilds};
 use self::pending_tunnels::PendingTunnels;
@@ -95,6 +97,8 @@ pub struct Components {
     pub pending_audit: PendingAudit,
     /// The admission webhooks and policies.
     pub admission_rules: AdmissionRules,
+    /// The write of an Ingress depends on all others of its namespace, and Helm creates them concurrently.
+    pub ingress_writes: NamespaceLocks,
     /// Runs expensive decisions off the async workers.
     pub isolation: Isolation,
     /// The counters and histograms of `/metrics`.

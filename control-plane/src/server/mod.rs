@@ -153,6 +153,7 @@ async fn serve(config: ServerConfig, keys: Keyring, shutdown: &CancellationToken
             warmup: Default::default(),
             pending_audit: Default::default(),
             admission_rules: Default::default(),
+            ingress_writes: Default::default(),
             isolation: Default::default(),
             instruments: Default::default(),
             peer_addresses,

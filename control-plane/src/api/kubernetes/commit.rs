@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use gantry_kube_objects::{Json, Status};
+use gantry_kube_objects::{Json, KubeKind, Status};
 use gantry_kube_translate::{Object, ObjectKey, Write, status_of, verbs};
 use gantry_leader::admission::Decision;
 use gantry_model::{ApiError, ErrorCode};
@@ -99,6 +99,11 @@ impl Commit<'_> {
         F: Fn(&mut Write<'_>) -> Result<Option<Object>, Status> + Sync,
     {
         let context = &self.request.context;
+        let _guard = if self.request.resource().built_in_kind() == KubeKind::Ingress && !self.is_dry_run {
+            Some(context.ingress_writes.lock(&self.key.namespace).await)
+        } else {
+            None
+        };
         let principal = &self.request.call.principal;
         let ports = context.server_ports();
         let mut decided = Decided::Stale;

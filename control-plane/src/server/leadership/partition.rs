@@ -130,6 +130,7 @@ impl Server {
             warmup: Default::default(),
             pending_audit: Default::default(),
             admission_rules: Default::default(),
+            ingress_writes: Default::default(),
             isolation: Default::default(),
             instruments: Default::default(),
             peer_addresses: Default::default(),

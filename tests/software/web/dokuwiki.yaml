@@ -26,6 +26,7 @@ metadata:
   annotations:
     nginx.ingress.kubernetes.io/app-root: /dokuwiki/
     nginx.ingress.kubernetes.io/proxy-body-size: 4m
+    # The directories that https://www.dokuwiki.org/security lists.
     nginx.ingress.kubernetes.io/server-snippet: |
       location ~ /(data|conf|bin|inc|vendor)/ {
         deny all;

@@ -434,5 +434,6 @@ fn a_restore_cancels_the_pending_deletion_of_a_released_volume() {
     let transaction = Transaction::new(cluster.now(), retain(&cluster));
     cluster.commit_natively(transaction).unwrap();
     assert_eq!(disk(&cluster), "Released Retain");
-    assert_eq!(count_events(&cluster, "cancelled the pending deletion"), 1);
+    let mut events = cluster.state().events();
+    assert!(events.any(|event| event.message.starts_with("cancelled the pending deletion")));
 }

@@ -98,6 +98,17 @@ fn response(mut stream: &TcpStream) -> Result<String, ErrorKind> {
     Ok(String::from_utf8_lossy(&buffer[..length]).into_owned())
 }
 
+/// `Lab::connect_tunnels` ends its repairs once the IPv4 rules are committed, and those for IPv6 follow them.
+fn connect_ipv6_tunnels(lab: &Lab) {
+    let _repairing: Vec<_> = lab.nodes.iter().map(Node::repair_drift).collect();
+    for node in &lab.nodes {
+        eventually("a node's tunnels carry IPv6", || {
+            let set = node.machine.try_command("nft list set ip6 gantry_tunnels reached");
+            String::from_utf8_lossy(&set.expect("nft runs").stdout).contains("elements")
+        });
+    }
+}
+
 fn at_vip(id: u64) -> SocketAddr {
     SocketAddr::from((vip(id), 80))
 }
@@ -105,7 +116,6 @@ fn at_vip(id: u64) -> SocketAddr {
 #[test]
 fn held_packets_are_served_without_a_retransmission() {
     let (mut lab, client, server) = start(2);
-    lab.connect_tunnels();
     let with_floating = |mut frontend: FrontendAssignment| {
         let bound = frontend.ports.clone().into_iter().map(|port| PortSpec {
             host_ip: Some(FLOATING.into()),
@@ -120,6 +130,7 @@ fn held_packets_are_served_without_a_retransmission() {
         frontend
     };
     lab.publish(&with_floating(sleeper(1, true, &[])));
+    connect_ipv6_tunnels(&lab);
     let node = &lab.nodes[0];
     lab.outside.ip(&format!("route add {FLOATING} via {}", node.address));
     let both = |to: SocketAddr| async move { (connect_once(to).await, send(to, 2).await) };

@@ -26,6 +26,9 @@ pub(super) async fn get(
     node: NodeId,
     request: &GetCsiCredentialsRequest,
 ) -> Result<CsiCredentials, ApiError> {
+    if request.volume.is_empty() {
+        return Err(ApiError::invalid("volume", "is required"));
+    }
     if let Ok(credentials) = collect(&context.raft.state(), context.env.now(), node, request) {
         return Ok(credentials);
     }

@@ -1,4 +1,4 @@
-# Builds, signs and drafts a release for a tag such as v0.1.0; see docs/operations/install.md.
+# Builds, signs and drafts a release for a tag such as v0.1.0; see docs/reference/operations/install.md.
 # Only the job `package` sees the release key, and it compiles no dependency.
 name: Release
 

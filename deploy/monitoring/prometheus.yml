@@ -1,4 +1,4 @@
-# Scrapes a Gantry cluster. See docs/operations/monitoring.md.
+# Scrapes a Gantry cluster. See docs/reference/operations/monitoring.md.
 #
 # Replace the addresses with those of your servers. Files are relative to this one.
 global:

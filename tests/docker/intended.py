@@ -1,4 +1,4 @@
-"""The intended differences. docs/docker/README.md describes each."""
+"""The intended differences. docs/reference/docker/README.md describes each."""
 
 import re
 

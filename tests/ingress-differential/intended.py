@@ -1,4 +1,4 @@
-"""The intended differences, which docs/ingress/migration.md lists. Each function's docstring is its reason."""
+"""The intended differences, which docs/reference/ingress/migration.md lists. Each function's docstring is its reason."""
 
 import re
 import urllib.parse

@@ -1,4 +1,4 @@
-"""The intended differences. docs/kubernetes/differences.md describes those that do not come from the setup of this test."""
+"""The intended differences. docs/reference/kubernetes/differences.md describes those that do not come from the setup of this test."""
 
 import re
 

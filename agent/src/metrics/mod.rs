@@ -1,4 +1,4 @@
-//! `/metrics` of an agent. See `docs/operations/monitoring.md`.
+//! `/metrics` of an agent. See `docs/reference/operations/monitoring.md`.
 //!
 //! **Invariant:** nothing is sampled for it between scrapes.
 //! Out of scope: standalone containers, which belong to no namespace and are visible only to admins.

@@ -1,4 +1,4 @@
-//! The plain HTTP paths of a server. See `docs/operations/health.md`.
+//! The plain HTTP paths of a server. See `docs/reference/operations/health.md`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The leader's work after a restore or a forced new cluster. See `docs/operations/backup.md`.
+//! The leader's work after a restore or a forced new cluster. See `docs/reference/operations/backup.md`.
 //!
 //! It contacts the nodes and the former servers (`announce`), and schedules nothing until it has compared the nodes with its state
 //! (`hold`). Meanwhile it shows only what the nodes confirm (`liveness`). A former server stops for good (`fence`),

@@ -189,66 +189,70 @@ fn deploy_guide_runs() {
         ("shop/reindex:v1", JOB),
         ("shop/backup:v1", JOB),
     ];
-    follow("deploy.md", 1, &images);
+    follow("reference/workloads.md", 1, &images);
 }
 
 #[test]
 fn compose_guide_runs() {
-    follow("compose.md", 1, &[("shop/web:v1", WEB), ("shop/db:v1", IDLE)]);
+    follow(
+        "reference/compose-commands.md",
+        1,
+        &[("shop/web:v1", WEB), ("shop/db:v1", IDLE)],
+    );
 }
 
 #[test]
 fn rollouts_guide_runs() {
     let images = ["shop:2", "shop/web:v1", "shop/web:v2", "shop/web:v3"];
-    follow("rollouts.md", 1, &images.map(|image| (image, WEB)));
+    follow("reference/rollouts.md", 1, &images.map(|image| (image, WEB)));
 }
 
 #[test]
 fn placement_guide_runs() {
     let images = ["shop/web:v1", "shop/db:v1", "shop/model:v1"];
-    follow("placement.md", 3, &images.map(|image| (image, IDLE)));
+    follow("reference/placement.md", 3, &images.map(|image| (image, IDLE)));
 }
 
 #[test]
 fn networking_guide_runs() {
     let images = ["nginx:alpine", "busybox", "shop/web:v1", "shop/db:v1"];
-    follow("networking.md", 2, &images.map(|image| (image, WEB)));
+    follow("reference/networking.md", 2, &images.map(|image| (image, WEB)));
 }
 
 #[test]
 fn error_pages_guide_runs() {
-    follow("ingress/pages.md", 1, &[("web:v1", WEB)]);
+    follow("reference/ingress/pages.md", 1, &[("web:v1", WEB)]);
 }
 
 #[test]
 fn ingress_guide_runs() {
-    follow("ingress.md", 2, &[("web:v1", WEB), ("api:v1", WEB)]);
+    follow("reference/ingress/README.md", 2, &[("web:v1", WEB), ("api:v1", WEB)]);
 }
 
 #[test]
 fn volumes_guide_runs() {
-    follow("volumes.md", 2, &[("shop/db:v1", IDLE)]);
+    follow("reference/volumes.md", 2, &[("shop/db:v1", IDLE)]);
 }
 
 #[test]
 fn configs_guide_runs() {
-    follow("configs.md", 1, &[("shop/web:v1", IDLE)]);
+    follow("reference/configs.md", 1, &[("shop/web:v1", IDLE)]);
 }
 
 #[test]
 fn swarm_guide_runs() {
-    follow("swarm.md", 1, &[("shop/web:v1", WEB)]);
+    follow("reference/swarm.md", 1, &[("shop/web:v1", WEB)]);
 }
 
 #[test]
 fn images_guide_runs() {
-    follow("images.md", 2, &[("busybox", IDLE)]);
+    follow("reference/images.md", 2, &[("busybox", IDLE)]);
 }
 
 #[test]
 fn containers_guide_runs() {
     follow(
-        "containers.md",
+        "reference/containers.md",
         1,
         &[("busybox", IDLE), ("nginx:alpine", WEB), ("redis:7", IDLE)],
     );
@@ -256,10 +260,10 @@ fn containers_guide_runs() {
 
 #[test]
 fn isolated_namespaces_guide_runs() {
-    follow("isolated-namespaces.md", 1, &[("nginx:alpine", WEB)]);
+    follow("reference/isolated-namespaces.md", 1, &[("nginx:alpine", WEB)]);
 }
 
 #[test]
 fn users_guide_runs() {
-    follow("users.md", 1, &[("nginx:alpine", WEB)]);
+    follow("reference/users.md", 1, &[("nginx:alpine", WEB)]);
 }

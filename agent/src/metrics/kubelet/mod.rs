@@ -1,4 +1,4 @@
-//! The paths of the kubelet that monitoring systems read. See `docs/kubernetes/monitoring.md`.
+//! The paths of the kubelet that monitoring systems read. See `docs/reference/kubernetes/monitoring.md`.
 //!
 //! **Invariant:** they only read, and every caller is a server or has a token that a server has authorized.
 

@@ -1,4 +1,4 @@
-//! Serves the Docker socket of each container of a replica that mounts it. See `docs/docker/socket.md`.
+//! Serves the Docker socket of each container of a replica that mounts it. See `docs/reference/docker/socket.md`.
 //!
 //! **Invariant:** a socket reaches only the servers, with the token of its replica. It never has the agent's identity or its engine.
 

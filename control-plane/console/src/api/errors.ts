@@ -9,7 +9,7 @@ export interface ApiError {
   message: string;
   /** What to do about it; may be empty. */
   hint: string;
-  /** One of the reasons in docs/api.md; empty if the error is not from a check of Gantry. */
+  /** One of the reasons in docs/reference/api.md; empty if the error is not from a check of Gantry. */
   reason: string;
   /** Whether the same call may succeed later without any change. */
   transient: boolean;

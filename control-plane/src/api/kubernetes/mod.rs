@@ -1,4 +1,4 @@
-//! The Kubernetes API over HTTP. See `docs/kubernetes/api.md`.
+//! The Kubernetes API over HTTP. See `docs/reference/kubernetes/api.md`.
 //!
 //! **Invariant:** only `/version` is served without the access layer. A request is authorized by its URL, before its type
 //! is looked up or its body is read.

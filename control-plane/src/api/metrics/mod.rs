@@ -1,4 +1,4 @@
-//! `/metrics` and the service discovery of a server. See `docs/operations/monitoring.md`.
+//! `/metrics` and the service discovery of a server. See `docs/reference/operations/monitoring.md`.
 //!
 //! **Invariant:** a scrape needs no quorum and visits no replica. It reads counters, and the records of services, nodes and volumes.
 //! **Invariant:** only the leader exports a series per service, node, volume or secret, so that each exists once.

@@ -1,4 +1,4 @@
-//! Backups of the replicated state, on request and on a schedule. See `docs/operations/backup.md`.
+//! Backups of the replicated state, on request and on a schedule. See `docs/reference/operations/backup.md`.
 //!
 //! **Invariant:** a backup holds every write that was acknowledged before it began, and depends on no key of a data directory.
 //! Out of scope: restoring one (`restore`), and images and volumes, which are stored on nodes.

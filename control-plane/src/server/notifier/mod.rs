@@ -1,4 +1,4 @@
-//! Sends the cluster's problems and their resolution to the notification channels. See `docs/operations/notifications.md`.
+//! Sends the cluster's problems and their resolution to the notification channels. See `docs/reference/operations/notifications.md`.
 //!
 //! The leader reports everything but a lost quorum, and keeps its progress in the channel's record. Any server reports a lost quorum,
 //! and keeps that progress in a file.

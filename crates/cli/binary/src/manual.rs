@@ -139,12 +139,15 @@ mod tests {
 
     #[test]
     fn kubernetes_field_reference_is_up_to_date() {
-        assert_generated("kubernetes/fields.md", &gantry_kube_translate::support::reference());
+        assert_generated(
+            "reference/kubernetes/fields.md",
+            &gantry_kube_translate::support::reference(),
+        );
     }
 
     #[test]
     fn docker_endpoint_reference_is_up_to_date() {
-        assert_generated("docker/endpoints.md", &gantry_docker::reference());
+        assert_generated("reference/docker/endpoints.md", &gantry_docker::reference());
     }
 
     /// Compares the generated part of a page with `expected`, or updates it.
@@ -182,8 +185,16 @@ mod tests {
     fn documented_commands_parse() {
         let mut count = 0;
         let list = |directory| fs::read_dir(directory).expect("the directory is readable");
-        let directories = ["", "kubernetes", "operations"].map(|name| docs().join(name));
-        for entry in directories.into_iter().flat_map(list) {
+        let directories = [
+            "",
+            "explanation",
+            "guides",
+            "reference",
+            "reference/ingress",
+            "reference/kubernetes",
+            "reference/operations",
+        ];
+        for entry in directories.into_iter().map(|name| docs().join(name)).flat_map(list) {
             let path = entry.expect("the entry is readable").path();
             if path.is_dir() {
                 continue;

@@ -1,4 +1,4 @@
-//! Limits on everything that users and agents can make the control plane store. `docs/limits.md` lists them for users.
+//! Limits on everything that users and agents can make the control plane store. `docs/reference/limits.md` lists them for users.
 //!
 //! They exist to bound memory, the size of Raft entries and arithmetic, and are far above what real projects need.
 

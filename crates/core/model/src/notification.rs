@@ -1,4 +1,4 @@
-//! Notification channels, and the progress of their deliveries. See `docs/operations/notifications.md`.
+//! Notification channels, and the progress of their deliveries. See `docs/reference/operations/notifications.md`.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! The cluster version, and the range of versions that a binary supports. See `docs/upgrades.md`.
+//! The cluster version, and the range of versions that a binary supports. See `docs/reference/versions.md`.
 //!
 //! **Invariant:** these are the only version numbers that members exchange.
 

@@ -1,4 +1,4 @@
-//! Checks that each method of the public API is marked as stable or internal. `docs/api.md` defines both.
+//! Checks that each method of the public API is marked as stable or internal. `docs/reference/api.md` defines both.
 
 use crate::sources::Source;
 

@@ -1,4 +1,4 @@
-//! Issues the tokens of service accounts, and decides whom a token authenticates. See `docs/kubernetes/access.md`.
+//! Issues the tokens of service accounts, and decides whom a token authenticates. See `docs/reference/kubernetes/access.md`.
 //!
 //! **Invariant:** a token is valid only while its account and the object that it is bound to exist in the given state, and the
 //! credential of the user who led to it is not revoked.

@@ -1,4 +1,4 @@
-//! Certificates that the cluster obtains for Ingresses and listeners. See `docs/ingress/dns-challenge.md`.
+//! Certificates that the cluster obtains for Ingresses and listeners. See `docs/reference/ingress/dns-challenge.md`.
 
 use gantry_kube_objects::Json;
 use gantry_model::spec::{ACME_DIRECTORY, Acme, AcmeDns, HostPattern, IngressTls};

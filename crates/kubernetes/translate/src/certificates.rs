@@ -1,4 +1,4 @@
-//! CertificateSigningRequests, which the cluster or an external signer such as cert-manager fulfils. See `docs/kubernetes/access.md`.
+//! CertificateSigningRequests, which the cluster or an external signer such as cert-manager fulfils. See `docs/reference/kubernetes/access.md`.
 
 mod client_signer;
 

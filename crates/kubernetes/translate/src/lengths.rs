@@ -21,7 +21,7 @@ const KINDS: [KubeKind; 11] = [
     KubeKind::StatefulSet,
 ];
 
-/// Returns the maximum number of items in all lists of one name together. `docs/kubernetes/api.md` has these figures.
+/// Returns the maximum number of items in all lists of one name together. `docs/reference/kubernetes/api.md` has these figures.
 fn items_max(list: &str) -> usize {
     match list {
         "containers" | "initContainers" => CONTAINERS_MAX,

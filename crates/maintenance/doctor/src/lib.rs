@@ -1,4 +1,4 @@
-//! The checks of `gantry doctor`: judges the measurements of servers and nodes. See `docs/operations/doctor.md`.
+//! The checks of `gantry doctor`: judges the measurements of servers and nodes. See `docs/reference/operations/doctor.md`.
 //!
 //! **Invariant:** a check without measurements is `unknown`, never `ok`. So is one that has found nothing, but lacks a member's.
 //!

@@ -1,4 +1,4 @@
-//! Replaces the binary of a running server or agent, with or without a service manager. See `docs/operations/upgrade.md`.
+//! Replaces the binary of a running server or agent, with or without a service manager. See `docs/reference/operations/upgrade.md`.
 //!
 //! ```text
 //!   old daemon ── exec ──► guard (old binary) ── exec ──► new daemon, or the old one again

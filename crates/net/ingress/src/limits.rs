@@ -44,7 +44,7 @@ pub struct Limits {
     /// Idle timeout of replica connections, below the 5 s after which some servers close theirs.
     pub idle_timeout: Duration,
     /// Maximum idle time of a connection used for a non-retryable request. The server may be closing an older one: Gunicorn with threads
-    /// does so after 2 s, the earliest of those measured in `docs/ingress/backends.md`.
+    /// does so after 2 s, the earliest of those measured in `docs/reference/ingress/backends.md`.
     pub non_retryable_idle_max: Duration,
     /// How long a replica that refused a connection is avoided while others are available.
     pub failure_cooldown: Duration,

@@ -7,7 +7,7 @@ use hyper::{Method, Response, StatusCode};
 use crate::reply::text;
 use crate::response_body::ServerBody;
 
-/// The starts of their `User-Agent` headers. `docs/ingress.md` lists them too.
+/// The starts of their `User-Agent` headers. `docs/reference/ingress/README.md` lists them too.
 const USER_AGENTS: [&str; 12] = [
     "Amazon-Route53-Health-Check-Service",
     "Blackbox Exporter/",

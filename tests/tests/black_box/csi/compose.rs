@@ -118,7 +118,7 @@ fn a_backup_is_restored_after_the_volume_has_changed_its_node() {
     site.until_released();
 }
 
-/// The steps of "Move local data to a storage class" in `docs/volumes.md`.
+/// The steps of "Move local data to a storage class" in `docs/reference/volumes.md`.
 #[test]
 fn a_one_off_command_copies_a_local_volume_to_a_class() {
     const COPY: &str = "services:

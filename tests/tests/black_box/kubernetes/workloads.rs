@@ -1,5 +1,5 @@
 //! Workloads through kubectl: rollouts, jobs, placement and the statuses of pods. The expectations are those of Kubernetes 1.34, except
-//! for the differences in `docs/kubernetes/differences.md`.
+//! for the differences in `docs/reference/kubernetes/differences.md`.
 
 use gantry_tests::{CommandOutput, Kubernetes, until};
 use serde_json::{Value, json};

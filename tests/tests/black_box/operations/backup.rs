@@ -60,7 +60,7 @@ fn shell(cluster: &Cluster, host: &str, code: &str) -> Result<String, String> {
 /// Returns the runnable shell blocks of a page.
 fn blocks<const COUNT: usize>(page: &str) -> [String; COUNT] {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo runs the tests");
-    let text = std::fs::read_to_string(Path::new(&package).join("../docs/operations").join(page));
+    let text = std::fs::read_to_string(Path::new(&package).join("../docs/reference/operations").join(page));
     let text = text.expect("the page is readable").replace("10.0.0.", "10.77.0.");
     let code = text.split("```").skip(1).step_by(2);
     let code = code.filter_map(|block| block.strip_prefix("sh\n")).map(str::to_string);

@@ -49,7 +49,7 @@ fn read_page(page: &str) -> String {
 
 /// Returns the `sh` blocks of a page as one script.
 fn commands_of(page: &str) -> String {
-    let page = read_page(&format!("operations/{page}"));
+    let page = read_page(&format!("reference/operations/{page}"));
     code_blocks(&page)
         .filter(|(tag, _)| *tag == "sh")
         .map(|(_, code)| code)

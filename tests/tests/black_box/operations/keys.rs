@@ -36,7 +36,7 @@ fn until_succeeds(cluster: &Cluster, host: &str, code: &str) {
 /// Returns the runnable shell blocks of a page.
 fn blocks<const COUNT: usize>(page: &str) -> [String; COUNT] {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo runs the tests");
-    let text = std::fs::read_to_string(Path::new(&package).join("../docs/operations").join(page));
+    let text = std::fs::read_to_string(Path::new(&package).join("../docs/reference/operations").join(page));
     let text = text.expect("the page is readable");
     let code = text.split("```").skip(1).step_by(2);
     let code = code.filter_map(|block| block.strip_prefix("sh\n")).map(str::to_string);

@@ -1,4 +1,4 @@
-//! Follows the pages in `docs/operations/`. Tests that are ignored as `long` run in `tests/run long`.
+//! Follows the pages in `docs/reference/operations/`. Tests that are ignored as `long` run in `tests/run long`.
 
 mod machine;
 

@@ -1,4 +1,4 @@
-//! Follows `docs/operations/monitoring.md` and `tracing.md`, with a real Prometheus and the files of `deploy/monitoring`.
+//! Follows `docs/reference/operations/monitoring.md` and `tracing.md`, with a real Prometheus and the files of `deploy/monitoring`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -275,7 +275,7 @@ fn prometheus_discovers_and_scrapes_a_cluster_with_and_without_a_quorum() {
         agents: 1,
         lease_s: 20,
     });
-    let page = read("docs/operations/monitoring.md");
+    let page = read("docs/reference/operations/monitoring.md");
     for block in page.split("```").filter_map(|block| block.strip_prefix("sh\n")) {
         let _ = shell(&cluster, &block.replace("10.0.0.", "10.77.0.")).ok();
     }

@@ -1,4 +1,4 @@
-//! Follows `docs/operations/notifications.md`, with Python's HTTP server and aiosmtpd as receivers. `control-plane/tests/cluster` has
+//! Follows `docs/reference/operations/notifications.md`, with Python's HTTP server and aiosmtpd as receivers. `control-plane/tests/cluster` has
 //! the failover and the lost quorum.
 
 use std::fs;

@@ -1,4 +1,4 @@
-//! Follows `docs/operations/node-pressure.md`. Pressure comes from limits on a lab host's own cgroup and file system.
+//! Follows `docs/reference/operations/node-pressure.md`. Pressure comes from limits on a lab host's own cgroup and file system.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Follows `docs/operations/repair.md` and `timing.md`.
+//! Follows `docs/reference/operations/repair.md` and `timing.md`.
 
 use std::process::{Child, Command, Stdio};
 

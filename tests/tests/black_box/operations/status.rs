@@ -48,7 +48,7 @@ const FIREWALL: &str = "table inet host {
 /// Runs the shell blocks of a page in the cluster's directory.
 fn follow(cluster: &Cluster, page: &str) {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo runs the tests");
-    let text = std::fs::read_to_string(Path::new(&package).join("../docs/operations").join(page));
+    let text = std::fs::read_to_string(Path::new(&package).join("../docs/reference/operations").join(page));
     let text = text.expect("the page is readable").replace("10.0.0.", "10.77.0.");
     for code in text
         .split("```")

@@ -1,4 +1,4 @@
-//! Passes requests to aggregated API servers, which APIServices register. See `docs/kubernetes/extending.md`.
+//! Passes requests to aggregated API servers, which APIServices register. See `docs/reference/kubernetes/extending.md`.
 //!
 //! **Invariant:** a request is authenticated, authorized and audited here first. The other server gets the user's identity from this one,
 //! and neither the caller's credential nor an identity that the caller claims.

@@ -1,4 +1,4 @@
-//! The subresource `proxy` of pods, Services and nodes: an HTTP request that is passed on. See `docs/kubernetes/kubectl.md`.
+//! The subresource `proxy` of pods, Services and nodes: an HTTP request that is passed on. See `docs/reference/kubernetes/kubectl.md`.
 //!
 //! **Invariant:** a backend never receives the caller's credential, and its pages run no script with the origin of the console.
 

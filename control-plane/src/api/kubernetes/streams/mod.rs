@@ -1,4 +1,4 @@
-//! The subresources of a pod that stream: `log`, `exec`, `attach` and `portforward`. See `docs/kubernetes/kubectl.md`.
+//! The subresources of a pod that stream: `log`, `exec`, `attach` and `portforward`. See `docs/reference/kubernetes/kubectl.md`.
 //!
 //! **Invariant:** each makes the same call to the agent as its native counterpart, after the same Pod Security check, and ends when
 //! the caller loses access. Every queue is bounded, so a slow reader slows the writer at the other end.

@@ -1,4 +1,4 @@
-//! The replicas and services of a namespace. See `docs/docker/socket.md`.
+//! The replicas and services of a namespace. See `docs/reference/docker/socket.md`.
 
 mod control;
 mod source;

@@ -1,4 +1,4 @@
-//! The limiter, through which every request of every listener passes. See `docs/limits.md`.
+//! The limiter, through which every request of every listener passes. See `docs/reference/limits.md`.
 //!
 //! **Invariant:** a request counts against its caller's [`Share`] from before its body is read until the last byte of its response has
 //! left the process. It is refused rather than queued if it does not fit.

@@ -1,4 +1,4 @@
-//! What an administrator gives to a namespace that the others do not trust. See `docs/isolated-namespaces.md`.
+//! What an administrator gives to a namespace that the others do not trust. See `docs/reference/isolated-namespaces.md`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

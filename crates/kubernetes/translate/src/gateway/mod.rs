@@ -1,4 +1,4 @@
-//! The controller of the Gateway API, whose objects are custom resources. See `docs/kubernetes/gateway-api.md`.
+//! The controller of the Gateway API, whose objects are custom resources. See `docs/reference/kubernetes/gateway-api.md`.
 //!
 //! It derives a native gateway from each Gateway of its classes and a native route from each attached route, and writes the statuses.
 //!

@@ -1,4 +1,4 @@
-//! Services, Ingresses and NetworkPolicies, and the network settings of pods. See `docs/kubernetes/networking.md`.
+//! Services, Ingresses and NetworkPolicies, and the network settings of pods. See `docs/reference/kubernetes/networking.md`.
 //!
 //! A Service owns a frontend and an Ingress a route, each with the object's name. Out of scope: evaluating NetworkPolicies, which the
 //! dispatcher does from their documents.

@@ -1,4 +1,4 @@
-//! Translates a pod template into the spec of a service. See `docs/kubernetes/pods.md`.
+//! Translates a pod template into the spec of a service. See `docs/reference/kubernetes/pods.md`.
 //!
 //! The template has been defaulted and validated. Configs and secrets are not read here: the spec refers to them by name.
 

@@ -1,4 +1,4 @@
-//! Autoscalers, disruption budgets, quotas and limit ranges. See `docs/kubernetes/policies.md`.
+//! Autoscalers, disruption budgets, quotas and limit ranges. See `docs/reference/kubernetes/policies.md`.
 //!
 //! **Invariant:** a write of an autoscaler or budget changes only those settings of a service, so it replaces no pod.
 

@@ -1,4 +1,4 @@
-//! ResourceQuotas: their statuses, and their check of the writes through either API. See `docs/kubernetes/policies.md`.
+//! ResourceQuotas: their statuses, and their check of the writes through either API. See `docs/reference/kubernetes/policies.md`.
 //!
 //! For example, a quota has `pods: 3`, and a Compose service has had five replicas since before it. Scaling the service to four passes,
 //! because no total rises. Scaling it to six fails for every caller. Creating a Deployment passes, and it gets no pods.

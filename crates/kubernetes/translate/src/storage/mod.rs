@@ -1,4 +1,4 @@
-//! Claims, their volumes and the built-in class. See `docs/kubernetes/storage.md`.
+//! Claims, their volumes and the built-in class. See `docs/reference/kubernetes/storage.md`.
 //!
 //! **Invariant:** a new claim gets the data of an earlier one only after a client has changed the `claimRef` of its volume.
 //! Out of scope: placement, which follows the native volume.

@@ -1,4 +1,4 @@
-//! Deployments and the other objects that run pods. See `docs/kubernetes/workloads.md`.
+//! Deployments and the other objects that run pods. See `docs/reference/kubernetes/workloads.md`.
 //!
 //! Each is a document that owns one service. Its pods and revisions are views of that service's replicas and revisions. A service
 //! without such an owner, as from a Compose file or a CronJob, is itself a view.

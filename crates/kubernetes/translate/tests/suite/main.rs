@@ -1,6 +1,6 @@
 //! Kubernetes objects on the real admission, reconciler and scheduler, with simulated agents and a fake clock.
 //!
-//! The expectations were observed on Kubernetes 1.34, except in tests marked "Differs", whose differences `docs/kubernetes` lists.
+//! The expectations were observed on Kubernetes 1.34, except in tests marked "Differs", whose differences `docs/reference/kubernetes` lists.
 
 mod accounts;
 mod addresses;

@@ -1,6 +1,6 @@
 //! The project that the sequences act on, its edits, and the generator of commands.
 //!
-//! The generator avoids the differences that `docs/compose.md` lists, each at a comment.
+//! The generator avoids the differences that `docs/reference/compose-commands.md` lists, each at a comment.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The soak test of `docs/operations/soak-test.md`: PostgreSQL and a web service run while faults come at random.
+//! The soak test of `docs/design/soak-test.md`: PostgreSQL and a web service run while faults come at random.
 //!
 //! `GANTRY_SOAK_SECONDS` sets the duration, of which each file system gets half, and `GANTRY_SOAK_SEED` the sequence of faults.
 

@@ -1,4 +1,4 @@
-//! `gantry doctor`: checks the cluster and prints remedies. See `docs/operations/doctor.md`.
+//! `gantry doctor`: checks the cluster and prints remedies. See `docs/reference/operations/doctor.md`.
 //!
 //! **Invariant:** no step needs a quorum.
 //! Out of scope: the checks themselves (`gantry-doctor`).

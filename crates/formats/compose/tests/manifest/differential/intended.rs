@@ -1,4 +1,4 @@
-//! The intended differences from Docker Compose. `docs/reference/compose.md` and `docs/compose.md` explain them to users.
+//! The intended differences from Docker Compose. `docs/reference/compose.md` and `docs/reference/compose-commands.md` explain them to users.
 
 use serde_json::{Value, json};
 

@@ -1,6 +1,6 @@
 //! Unpacks the same images here and in containerd with its overlayfs snapshotter, and compares the mounted files.
 //!
-//! `docs/images.md` lists the deliberate differences, which these images avoid.
+//! `docs/reference/images.md` lists the deliberate differences, which these images avoid.
 
 mod images;
 

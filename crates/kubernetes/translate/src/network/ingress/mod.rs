@@ -1,4 +1,4 @@
-//! Ingresses, as routes of the built-in ingress. See `docs/ingress/migration.md`.
+//! Ingresses, as routes of the built-in ingress. See `docs/reference/ingress/migration.md`.
 //!
 //! A route names ports by number and includes the backends of canary Ingresses, so a write of those objects translates it again.
 

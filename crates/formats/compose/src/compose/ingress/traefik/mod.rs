@@ -1,6 +1,6 @@
 //! Translates Traefik labels into ingress rules, for services that opt in with `x-gantry: {traefik_labels: true}`.
 //!
-//! See `docs/ingress/migration.md`.
+//! See `docs/reference/ingress/migration.md`.
 //!
 //! **Invariant:** a label that could restrict or protect a route is carried out or is an error, so a route is never served with less
 //! protection than its labels specify.

@@ -10,6 +10,7 @@ use gantry_model::object::{
     ClusterRecord, DataRecord, IdentityRecord, ImageRecord, Machine, Node, Recovery, RecoveryHold, Replica,
     RevisionRecord, Service, ServiceStatus, TagRecord, TokenRecord, UsageEstimate,
 };
+use gantry_model::sign_in::Session;
 use gantry_model::spec::DataKind;
 use gantry_model::version::ClusterVersion;
 use gantry_model::{DataId, Name, NodeId, QualifiedName, ReplicaId, ServiceId, Timestamp, TokenId};
@@ -165,10 +166,10 @@ impl State {
     }
 
     /// Returns whether a recovery may have lost the identity, and with it a revocation. Its certificates are then not valid. A state that
-    /// predates an enrolment gives the same answer, so only a linearizable view is conclusive.
+    /// predates an enrolment gives the same answer, so only a linearizable view is conclusive. The certificates of a session have no record.
     #[must_use]
     pub fn is_lost_identity(&self, id: &str) -> bool {
-        self.recovery().is_some() && self.identity(id).is_none()
+        self.recovery().is_some() && self.identity(id).is_none() && Session::id_of_certificate(id).is_none()
     }
 
     lister! {

@@ -90,6 +90,7 @@ impl ClusterCounts {
             | Object::Machine(_)
             | Object::Identity(_)
             | Object::Channel(_)
+            | Object::SignIn(_)
             | Object::Resource(_)
             | Object::Token(_)
             | Object::Registry(_) => {}

@@ -113,6 +113,7 @@ fn edit_times(object: &mut Object, edit: &mut Edit<'_>) {
         // Their times, if any, are part of a credential, or only keep something for longer.
         Object::Data(_)
         | Object::Token(_)
+        | Object::SignIn(_)
         | Object::Registry(_)
         | Object::Identity(_)
         | Object::BackupSeries(_)

@@ -204,6 +204,7 @@ impl Indexes {
             | Object::Machine(_)
             | Object::Identity(_)
             | Object::Channel(_)
+            | Object::SignIn(_)
             | Object::Token(_)
             | Object::Registry(_) => {}
         }

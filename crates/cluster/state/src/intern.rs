@@ -91,6 +91,7 @@ impl State {
             | Object::Machine(_)
             | Object::Identity(_)
             | Object::Channel(_)
+            | Object::SignIn(_)
             | Object::Token(_)
             | Object::Registry(_) => {}
         }

@@ -11,6 +11,7 @@ use gantry_model::object::{
     UsageEstimate, VolumeRecord,
 };
 use gantry_model::resource::{Kind, Resource, ResourceKey};
+use gantry_model::sign_in::{Provider, Session};
 use gantry_model::volume_move::VolumeMove;
 use gantry_model::{DataId, Digest, MoveId, NodeId, ReplicaId, ServiceId, TokenId};
 use serde::{Deserialize, Serialize};
@@ -65,6 +66,8 @@ pub enum Object {
     Machine(Box<Machine>),
     /// The attachment of a CSI volume to a node.
     CsiAttachment(Box<CsiAttachment>),
+    /// An object of sign-in.
+    SignIn(Box<SignInObject>),
 }
 
 const _: () = assert!(size_of::<Object>() == size_of::<Replica>());
@@ -121,6 +124,27 @@ impl From<ImageRecord> for Object {
     fn from(image: ImageRecord) -> Self {
         Self::Image(Box::new(image))
     }
+}
+
+impl From<Provider> for Object {
+    fn from(provider: Provider) -> Self {
+        Self::SignIn(Box::new(SignInObject::Provider(provider)))
+    }
+}
+
+impl From<Session> for Object {
+    fn from(session: Session) -> Self {
+        Self::SignIn(Box::new(SignInObject::Session(session)))
+    }
+}
+
+/// An object of sign-in.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SignInObject {
+    /// A provider.
+    Provider(Provider),
+    /// A session.
+    Session(Session),
 }
 
 /// An object of the built-in registry.
@@ -181,6 +205,17 @@ pub enum Key {
     Machine(NodeId),
     /// The attachment of a CSI volume, by [`CsiAttachment::key_of`].
     CsiAttachment(String),
+    /// An object of sign-in.
+    SignIn(SignInKey),
+}
+
+/// The key of an object of sign-in.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum SignInKey {
+    /// A provider, by name.
+    Provider(String),
+    /// A session.
+    Session(TokenId),
 }
 
 /// The key of a registry object.
@@ -241,6 +276,8 @@ pub enum Table {
     Machine,
     /// Attachments of CSI volumes.
     CsiAttachment,
+    /// Objects of sign-in.
+    SignIn,
 }
 
 impl Table {
@@ -268,6 +305,9 @@ impl Table {
             Self::Image => Key::Image(String::new())..=Key::Image(text_max()),
             Self::Tag => Key::Tag(String::new())..=Key::Tag(text_max()),
             Self::Token => Key::Token(TokenId(0))..=Key::Token(TokenId(ID_MAX)),
+            Self::SignIn => {
+                Key::SignIn(SignInKey::Provider(String::new()))..=Key::SignIn(SignInKey::Session(TokenId(ID_MAX)))
+            }
             Self::Channel => Key::Channel(String::new())..=Key::Channel(text_max()),
             Self::Identity => Key::Identity(String::new())..=Key::Identity(text_max()),
             Self::Resource => {
@@ -305,6 +345,7 @@ impl Object {
         as_volume: Volume => VolumeRecord,
         as_volume_move: VolumeMove => VolumeMove,
         as_registry: Registry => RegistryObject,
+        as_sign_in: SignIn => SignInObject,
         as_resource: Resource => Resource,
     }
 
@@ -330,6 +371,10 @@ impl Object {
             Self::Image(image) => Key::Image(image.digest.clone()),
             Self::Tag(tag) => Key::Tag(tag.reference.clone()),
             Self::Token(token) => Key::Token(token.id),
+            Self::SignIn(object) => Key::SignIn(match object.as_ref() {
+                SignInObject::Provider(provider) => SignInKey::Provider(provider.name.to_string()),
+                SignInObject::Session(session) => SignInKey::Session(session.id),
+            }),
             Self::Channel(channel) => Key::Channel(channel.name.to_string()),
             Self::Registry(object) => Key::Registry(object.key()),
             Self::Identity(identity) => Key::Identity(identity.id.clone()),
@@ -383,6 +428,7 @@ impl Key {
             Self::Image(_) => Table::Image,
             Self::Tag(_) => Table::Tag,
             Self::Token(_) => Table::Token,
+            Self::SignIn(_) => Table::SignIn,
             Self::Channel(_) => Table::Channel,
             Self::Registry(_) => Table::Registry,
             Self::Identity(_) => Table::Identity,
@@ -412,6 +458,8 @@ impl fmt::Display for Key {
             Self::Image(digest) => write!(formatter, "image {digest}"),
             Self::Tag(reference) => write!(formatter, "tag {reference}"),
             Self::Token(id) => write!(formatter, "token {id}"),
+            Self::SignIn(SignInKey::Provider(name)) => write!(formatter, "provider {name}"),
+            Self::SignIn(SignInKey::Session(id)) => write!(formatter, "session {id}"),
             Self::Channel(name) => write!(formatter, "notification channel {name}"),
             Self::Registry(key) => key.fmt(formatter),
             Self::Identity(id) => write!(formatter, "identity {id}"),

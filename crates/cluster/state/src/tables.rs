@@ -54,6 +54,7 @@ macro_rules! other {
             | Key::Tag(_)
             | Key::Token(_)
             | Key::Channel(_)
+            | Key::SignIn(_)
             | Key::Registry(_)
             | Key::Identity(_)
     };
@@ -143,6 +144,7 @@ impl Tables {
             | Table::Tag
             | Table::Token
             | Table::Channel
+            | Table::SignIn
             | Table::Registry
             | Table::Identity => Box::new(self.range(table.keys()).map(|(_, stored)| stored)),
         }

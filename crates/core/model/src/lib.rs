@@ -47,6 +47,7 @@ pub mod pools;
 mod remedy;
 pub mod resource;
 mod retired_volume;
+pub mod sign_in;
 pub mod signal;
 mod slot;
 mod small_map;

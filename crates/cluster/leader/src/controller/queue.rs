@@ -132,6 +132,7 @@ impl Work {
                     | Object::Machine(_)
                     | Object::Identity(_)
                     | Object::Channel(_)
+                    | Object::SignIn(_)
                     | Object::Token(_)
                     | Object::BackupSeries(_)
                     | Object::Release(_)

@@ -65,6 +65,7 @@ impl Node {
             node: NodeId(1),
             node_name: "alpha".to_string(),
             driver_node_id: "i-1".to_string(),
+            is_unverified: false,
             skips_attach: false,
             phase: CsiPhase::Attached,
             since: Timestamp(0),

@@ -155,6 +155,7 @@ mod tests {
             node: NodeId(1),
             node_name: "alpha".to_string(),
             driver_node_id: "i-1".to_string(),
+            is_unverified: false,
             skips_attach: false,
             phase,
             since: Timestamp(0),

@@ -180,6 +180,9 @@ pub struct CsiAttachment {
     pub expand_to: Option<ByteSize>,
     /// The attacher's last error in this phase.
     pub failure: Option<CsiFailure>,
+    /// Whether only the node's report after a restore shows it, and it has no VolumeAttachment yet. The driver must not attach it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unverified: bool,
 }
 
 /// The phase of an attachment, which only advances.

@@ -7,17 +7,39 @@ use gantry_model::csi::{CsiAttachment, CsiPhase, CsiVolume};
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::Node;
-use gantry_model::{ByteSize, ObjectRef, Uid};
+use gantry_model::{ByteSize, ObjectRef, Timestamp, Uid};
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
 use crate::writes::unchanged;
 
-/// Adds a new attachment. If `node` lacks the driver, its stored record provides the driver's ID of the node.
+/// Adds a new attachment.
 pub(crate) fn create(state: &State, node: &Node, volume: &CsiVolume, uid: Uid, transaction: &mut Transaction) {
+    store(state, requested(state, node, volume, uid, transaction.at), transaction);
+}
+
+/// Adds an attachment for a volume that a node merely claims to have. It keeps other nodes from the volume, and grants nothing.
+pub(crate) fn create_unverified(
+    state: &State,
+    node: &Node,
+    volume: &CsiVolume,
+    uid: Uid,
+    transaction: &mut Transaction,
+) {
+    let attachment = CsiAttachment {
+        phase: CsiPhase::Releasing,
+        expand_to: None,
+        is_unverified: true,
+        ..requested(state, node, volume, uid, transaction.at)
+    };
+    store(state, attachment, transaction);
+}
+
+/// Returns an attachment in its first phase. If `node` lacks the driver, its stored record provides the driver's ID of the node.
+fn requested(state: &State, node: &Node, volume: &CsiVolume, uid: Uid, now: Timestamp) -> CsiAttachment {
     let mut records = std::iter::once(node).chain(state.node(node.id));
     let driver = records.find_map(|record| record.facts.csi.drivers.get(&volume.id.driver));
     let skips_attach = state.csi_driver(&volume.id.driver).skips_attach;
-    let attachment = CsiAttachment {
+    CsiAttachment {
         uid,
         volume: volume.clone(),
         node: node.id,
@@ -29,12 +51,12 @@ pub(crate) fn create(state: &State, node: &Node, volume: &CsiVolume, uid: Uid, t
         } else {
             CsiPhase::Attaching
         },
-        since: transaction.at,
+        since: now,
         publish_context: BTreeMap::new(),
         expand_to: pending_expansion(state, volume),
         failure: None,
-    };
-    store(state, attachment, transaction);
+        is_unverified: false,
+    }
 }
 
 /// Adds the change to a later phase.

@@ -193,6 +193,7 @@ fn is_set_by_operator(state: &State, node: &Node, key: &str) -> bool {
 }
 
 /// Releases the attachments that the lost history may have detached, and records the volumes that it has given to the node.
+/// The report may be forged, so the node must release those that none of its replicas needs.
 fn compare_after_restore(state: &State, node: &Node, transaction: &mut Transaction) {
     let mut unrecorded: BTreeSet<&CsiVolumeId> = node.facts.csi.volumes.iter().map(|report| &report.id).collect();
     for attachment in state.csi_attachments_on(node.id) {
@@ -206,7 +207,12 @@ fn compare_after_restore(state: &State, node: &Node, transaction: &mut Transacti
         if unrecorded.remove(&volume.id) {
             // Registration has no source of randomness, and a uid only has to differ from the node's others.
             let uid = Uid(transaction.at.0.rotate_left(20).wrapping_add(position));
-            writes::create(state, node, volume, uid, transaction);
+            let mut users = state.csi_users(&volume.id);
+            if users.any(|replica| replica.node == Some(node.id) && replica.is_active()) {
+                writes::create(state, node, volume, uid, transaction);
+            } else {
+                writes::create_unverified(state, node, volume, uid, transaction);
+            }
         }
     }
     if let Some(first) = unrecorded.first() {

@@ -493,6 +493,7 @@ pub fn objects() -> Vec<Object> {
             "uid": gantry_model::Uid(1), "node": NODE, "node_name": "alpha", "driver_node_id": "i-1", "skips_attach": false,
             "volume": { "id": { "driver": "disks.example.com", "handle": "1" }, "stage_secret": { "name": "key" } },
             "phase": "attached", "since": AT, "publish_context": { "device": "/dev/sdb" }, "failure": { "message": "busy" },
+            "is_unverified": true,
         })))),
         Object::BackupSeries(Box::new(record(json!({
             "location": "/srv/backups", "volume": "shop_data", "repository": "5f1c", "namespace": "shop", "secret": "restic",

@@ -290,6 +290,21 @@ fn the_volume_of_a_node_that_joins_again_after_a_restore_is_recorded() {
 }
 
 #[test]
+fn a_node_that_claims_a_volume_after_a_restore_does_not_get_it() {
+    let (mut world, owner) = running(UNLEASED, None);
+    let forger = (1..=NODES).map(NodeId).find(|node| *node != owner).unwrap();
+    let backup = world.state.clone();
+    world.machine(forger).journal = Some(gantry_model::Uid(1));
+    world.machine(forger).is_unstage_stuck = true;
+    world.restore(&backup);
+    for _ in 0..20 {
+        world.run(1);
+        assert!(!world.machine(forger).has_disk);
+    }
+    assert!(world.state.csi_attachments_on(forger).next().unwrap().is_unverified);
+}
+
+#[test]
 fn trust_in_restored_attachments_is_detected() {
     let (mut world, _) = running(UNATTACHED, Some(Bug::NoSuspension));
     restore_with_hung_writer(&mut world);

@@ -114,6 +114,37 @@ fn a_volume_is_granted_after_its_attach_and_released_after_its_detach() {
 }
 
 #[test]
+fn an_unverified_attachment_is_detached_without_being_attached() {
+    for is_published_by_driver in [true, false] {
+        let mut cluster = attaching();
+        set_status(&mut cluster, REQUEST, "attached: true");
+        let claimed = CsiAttachment {
+            uid: gantry_model::Uid(7),
+            phase: CsiPhase::Releasing,
+            is_unverified: true,
+            ..attachment(&cluster)
+        };
+        release(&mut cluster);
+        cluster.apply(REQUEST, "metadata: {finalizers: null}");
+        cluster.store([Object::CsiAttachment(Box::new(claimed))]);
+        cluster.wait(1);
+        assert_eq!(cluster.find(REQUEST), None);
+
+        let uid = attachment(&cluster).uid;
+        report(&mut cluster, |csi| csi.released = [uid].into());
+        let request = cluster.get(REQUEST);
+        assert!(request.has("metadata.deletionTimestamp"));
+        assert_eq!(request.strings("metadata.finalizers"), ["external-attacher/disks"]);
+        if is_published_by_driver {
+            cluster.apply(REQUEST, "metadata: {finalizers: null}");
+        } else {
+            set_status(&mut cluster, REQUEST, "attached: true");
+        }
+        assert_eq!(cluster.state().csi_attachments().count(), 0);
+    }
+}
+
+#[test]
 fn a_volume_attachment_that_a_client_deletes_grants_nothing_and_is_created_again() {
     let mut cluster = attaching();
     cluster.delete(REQUEST);

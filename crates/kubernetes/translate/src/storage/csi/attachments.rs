@@ -20,6 +20,9 @@ const KIND: KubeKind = KubeKind::VolumeAttachment;
 /// The annotation from which the attacher takes the node's ID for a detach, if no CSINode has it.
 const NODE_ID: &str = "csi.alpha.kubernetes.io/node-id";
 
+/// The annotation of a VolumeAttachment from [`request_detach`].
+const DETACH_ONLY: &str = "gantry.io/detach-only";
+
 /// The part of the attacher's error that is kept, as of a node's.
 const FAILURE_BYTES_MAX: usize = 512;
 
@@ -35,6 +38,23 @@ pub(crate) fn sync(write: &mut Write<'_>, attachment: &CsiAttachment) -> Result<
     write.depend_on(key.clone());
     write.depend_on(Key::Resource(document::key_of(resource, &ObjectKey::new("", &name))));
     let updated = match document::read(write.state(), KIND, "", &name) {
+        _ if attachment.is_unverified && !is_detaching => return Ok(()),
+        existing if attachment.is_unverified => {
+            if existing.is_none() {
+                request_detach(write, attachment, &name)?;
+            }
+            CsiAttachment {
+                is_unverified: false,
+                ..attachment.clone()
+            }
+        }
+        // The attacher of a driver without `ControllerPublishVolume` marks every request as attached, and removes no finalizer.
+        Some(mut request)
+            if request.at("metadata.annotations")[DETACH_ONLY] == "true" && request.is_true("status.attached") =>
+        {
+            request.remove_at("metadata.finalizers");
+            return document::put(write, resource, &request);
+        }
         None if is_detaching => return write.add_ops(vec![Op::Delete(key)]),
         None => {
             let request = request(attachment, &name, &uid::generate(write.env));
@@ -59,6 +79,18 @@ pub(crate) fn sync(write: &mut Write<'_>, attachment: &CsiAttachment) -> Result<
         return Ok(());
     }
     write.add_ops(vec![Op::put(updated)])
+}
+
+/// Creates a VolumeAttachment that is already being deleted, and has the attacher's finalizer. The driver then detaches the volume
+/// without having been asked to attach it.
+fn request_detach(write: &mut Write<'_>, attachment: &CsiAttachment, name: &str) -> Result<(), Status> {
+    let resource = ResourceType::named(KIND);
+    let driver = attachment.volume.id.driver.replace(['.', '_'], "-");
+    let mut request = request(attachment, name, &uid::generate(write.env));
+    request.set("metadata.finalizers", vec![format!("external-attacher/{driver}")]);
+    request.at_mut("metadata.annotations")[DETACH_ONLY] = "true".into();
+    document::put(write, resource, &request)?;
+    document::delete(write, resource, &request, &DeleteOptions::default())
 }
 
 /// Returns whether the VolumeAttachment of this name is still that of a removed node, whose name another has taken.

@@ -1,4 +1,4 @@
-//! Records which ports below 1024 of a Gateway or ListenerSet, and which hostnames of a route, an administrator has written.
+//! Records which ports below 1024 of a Gateway or ListenerSet, and which hostnames of a route or ListenerSet, an administrator has written.
 //!
 //! Only an administrator, or a user of a privileged namespace, may take such a port on the nodes, or a reserved hostname. The controller
 //! writes with the leader's rights, so the author's are checked when the object is written.
@@ -24,12 +24,12 @@ pub(super) fn is_approved(stored: &Resource, listener: &Value) -> bool {
     reserved_port(listener).is_none_or(|port| approvals(stored).contains(&port))
 }
 
-/// Returns whether an administrator has given a stored route this host.
+/// Returns whether an administrator has given a stored route or ListenerSet this host.
 pub(super) fn is_host_approved(stored: &Resource, host: &HostPattern) -> bool {
     approvals(stored).contains(&host.to_string())
 }
 
-/// Returns whether an administrator has given a stored object a port below 1024.
+/// Returns whether an administrator has given a stored Gateway a port below 1024.
 pub(super) fn has_approval(stored: &Resource) -> bool {
     !approvals(stored).is_empty()
 }

@@ -49,8 +49,10 @@ impl Handler for WithApproval {
         if stored.is_null() && !may_approve && is_among(put.resource, &[Type::Gateway]) {
             check_share(write.state(), put.resource, &key)?;
         }
-        let reserved = if is_among(put.resource, &WITH_HOSTNAMES) {
+        let reserved: fn(&Value) -> BTreeSet<String> = if is_among(put.resource, &WITH_HOSTNAMES) {
             hostnames
+        } else if is_among(put.resource, &[Type::ListenerSet]) {
+            ports_and_hostnames
         } else {
             ports
         };
@@ -78,6 +80,13 @@ fn hostnames(route: &Value) -> BTreeSet<String> {
     }
     let hosts = written.iter().filter_map(|name| host_pattern(name).ok());
     hosts.map(|host| host.to_string()).collect()
+}
+
+/// Returns the reserved ports and the host patterns of a ListenerSet.
+fn ports_and_hostnames(set: &Value) -> BTreeSet<String> {
+    let listeners = set.items("spec.listeners").iter();
+    let hosts = listeners.filter_map(|listener| host_pattern(listener.text("hostname")).ok());
+    hosts.map(|host| host.to_string()).chain(ports(set)).collect()
 }
 
 fn ports(object: &Value) -> BTreeSet<String> {

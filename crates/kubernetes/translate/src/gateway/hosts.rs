@@ -12,7 +12,7 @@ use gantry_model::spec::HostPattern;
 use gantry_state::{Claimant, Source, State};
 
 use super::condition::Failure;
-use super::listener::Section;
+use super::listener::{Candidate, Section};
 use super::reader::{Input, Reader};
 use super::subject::{Subject, Type};
 
@@ -70,6 +70,10 @@ impl<'a> Hosts<'a> {
         unless_assigned(self.assigned.foreign_part(host, namespace))?;
         if !request.is_approved {
             self.check_reserved(request, namespace)?;
+            // The hostname of the namespace's own listener has been checked already.
+            if request.parent.namespace != route.namespace || section.host == HostPattern::Any {
+                check_wildcard(reader, namespace, host)?;
+            }
         }
         if is_kept {
             return Ok(());
@@ -107,8 +111,9 @@ impl<'a> Hosts<'a> {
         &self,
         reader: &mut Reader<'_>,
         set: &Subject,
-        host: &HostPattern,
+        listener: &Candidate,
     ) -> Result<(), Failure> {
+        let host = &listener.section.host;
         let namespace = set.namespace.as_str();
         if set.namespace == self.gateway.namespace || *host == HostPattern::Any {
             return Ok(());
@@ -122,6 +127,9 @@ impl<'a> Hosts<'a> {
             return unless_assigned((!is_listed).then_some(entry));
         }
         unless_assigned(self.assigned.foreign_part(host, namespace))?;
+        if !listener.is_host_approved {
+            check_wildcard(reader, namespace, host)?;
+        }
         if is_kept {
             return Ok(());
         }
@@ -182,6 +190,20 @@ impl<'a> Hosts<'a> {
         );
         Err(Failure::new("HostnameConflict", message))
     }
+}
+
+/// Fails for a wildcard that the namespace has not been given. It would get the requests for all unused hosts of the domain, and keep
+/// other namespaces from them.
+fn check_wildcard(reader: &mut Reader<'_>, namespace: &str, host: &HostPattern) -> Result<(), Failure> {
+    let is_wildcard = matches!(host, HostPattern::Wildcard(_) | HostPattern::Suffix(_));
+    if !is_wildcard || reader.isolation(namespace).is_some_and(|own| own.has_host(host)) {
+        return Ok(());
+    }
+    let message = format!(
+        "hostname {} is a wildcard: name the hosts of your site, or have it assigned in the Gateway's annotation {ANNOTATION}",
+        as_written(host)
+    );
+    Err(Failure::new(NOT_ALLOWED, message))
 }
 
 /// Fails if a part of `host` has been given to an isolated namespace, unless `namespace` has been given the host too. The pattern for

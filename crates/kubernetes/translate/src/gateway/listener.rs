@@ -44,6 +44,8 @@ pub(super) struct Candidate {
     pub(super) native: Option<Listener>,
     /// Whether its author may take its port on the nodes.
     pub(super) is_approved: bool,
+    /// Whether an administrator has written its hostname into a ListenerSet.
+    pub(super) is_host_approved: bool,
     pub(super) unresolved: Option<Failure>,
     rejected: Option<Failure>,
     is_conflicted: bool,
@@ -87,6 +89,8 @@ impl Candidate {
             },
             native: None,
             is_approved: approval::is_approved(document.stored, listener),
+            is_host_approved: host_pattern(listener.text("hostname"))
+                .is_ok_and(|host| approval::is_host_approved(document.stored, &host)),
             unresolved: None,
             rejected: None,
             is_conflicted: false,

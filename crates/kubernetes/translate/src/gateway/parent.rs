@@ -287,7 +287,7 @@ impl Translation<'_, '_> {
                 Parent::rejected(gateway, Vec::new(), Failure::new("NotAllowed", message))
             } else if is_accepted {
                 for listener in listeners.iter_mut().filter(|listener| listener.native.is_some()) {
-                    match hosts.check_listener(self.reader, name, &listener.section.host) {
+                    match hosts.check_listener(self.reader, name, listener) {
                         Ok(()) => self.check_port(&name.namespace, listener),
                         Err(failure) => listener.lose(failure),
                     }

@@ -224,11 +224,11 @@ fn an_ingress_of_an_admin_takes_a_host_out_of_a_wildcard() {
 fn only_the_namespace_that_has_a_host_on_the_gateway_adds_an_ingress_for_it() {
     let mut cluster = public();
     assign(&mut cluster, "reserved.test=shop");
-    become_tenant(&mut cluster);
     assert_eq!(
         attach(&mut cluster, "shop/a", "shop.example.com, '*.shop.test'"),
         SERVED
     );
+    become_tenant(&mut cluster);
     assert!(listen(&mut cluster, "shop/a", "set.test"));
     for host in ["shop.example.com", "a.shop.test", "set.test", "reserved.test"] {
         assert!(!ingress(&mut cluster, "team/site", host), "{host}");
@@ -407,4 +407,24 @@ fn a_listener_cannot_take_the_native_name_of_another() {
     );
     let found = conditions(&status(&cluster, "ListenerSet/shop/a")["listeners"][0]);
     assert!(found.starts_with("Accepted=False/UnsupportedValue"), "{found}");
+}
+
+#[test]
+fn an_editor_gets_a_wildcard_only_if_the_gateway_assigns_it() {
+    let mut cluster = public();
+    assign(&mut cluster, "*.team.test=team");
+    become_tenant(&mut cluster);
+    for (hostname, is_allowed) in [("'*.unused.test'", false), ("'*.team.test'", true)] {
+        let expected = if is_allowed { SERVED } else { NOT_ALLOWED };
+        assert_eq!(attach(&mut cluster, "team/a", hostname), expected);
+        let listener = format!("{{name: a, port: 80, protocol: HTTP, hostname: {hostname}}}");
+        set_listeners(&mut cluster, "team/a", &listener);
+        let found = conditions(&status(&cluster, "ListenerSet/team/a")["listeners"][0]);
+        assert_eq!(found.contains("HostnameNotAllowed"), !is_allowed, "{found}");
+    }
+
+    set_listeners(&mut cluster, "team/b", "{name: a, port: 8080, protocol: HTTP}");
+    let spec = "{parentRefs: [{kind: ListenerSet, name: b}], hostnames: ['*.unused.test']}";
+    cluster.set_spec("HTTPRoute/team/b", spec);
+    assert_eq!(verdict(&cluster, "HTTPRoute/team/b"), NOT_ALLOWED);
 }

@@ -7,7 +7,7 @@
 //!
 //! Until the other tables are restored, a new connection that needs translation is dropped rather than refused, so that the
 //! client retransmits. So is every new connection of a replica that the service table has not checked, which keeps networks and
-//! policies in force. Only DNS queries pass.
+//! policies in force. Only DNS queries pass. Standalone containers on the default network also still reach each other.
 //!
 //! **Invariant:** while the other tables exist, this one changes the fate of no packet.
 
@@ -20,6 +20,13 @@ use crate::{HAS_SOCKET, Key, Plan, Ruleset, ipv6};
 
 /// The names of the sets of published ports, with the family of each.
 const PORT_SETS: [(&str, &str); 2] = [("published", "ipv4"), ("published_ipv6", "ipv6")];
+
+/// Matches the packet that opens a connection.
+const FIRST_PACKET: &str = "ct state new ct status & confirmed == 0";
+
+/// Match packets from and to the default network of standalone containers. The kind excludes a host's link with a similar name.
+const FROM_STANDALONE: &str = "meta nfproto ipv4 iifname \"gl*\" meta iifkind \"veth\"";
+const TO_STANDALONE: &str = "meta nfproto ipv4 oifname \"gl*\" meta oifkind \"veth\"";
 
 /// The contents of the anchor table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,12 +53,11 @@ impl AnchorRules {
         let unpublished = PORT_SETS.map(|(set, family)| {
             format!("ct state new iifname != \"lo\" meta nfproto {family} meta l4proto . th dport @{set} goto wait")
         });
-        let first_packet = "ct state new ct status & confirmed == 0";
         let families = ["ipv4"].into_iter().chain(plan.has_ipv6().then_some("ipv6"));
         let from_replicas: Vec<String> = families
-            .map(|family| format!("{first_packet} meta nfproto {family} iifname \"gv*\" goto unchecked"))
+            .map(|family| format!("{FIRST_PACKET} meta nfproto {family} iifname \"gv*\" goto unchecked"))
             .collect();
-        let to_replicas: Vec<String> = in_each_family(format!("{first_packet} ip daddr {pools} goto unchecked"));
+        let to_replicas: Vec<String> = in_each_family(format!("{FIRST_PACKET} ip daddr {pools} goto unchecked"));
         let dns = format!(
             "ip daddr {} meta l4proto {{ tcp, udp }} th dport 53 accept",
             plan.gateway.address
@@ -72,12 +78,12 @@ impl AnchorRules {
                 (
                     "isolate_in",
                     "filter hook input priority -9",
-                    [vec![dns], from_replicas.clone()].concat(),
+                    [vec![dns], from_replicas.clone(), standalone_input()].concat(),
                 ),
                 (
                     "isolate_forward",
                     "filter hook forward priority -9",
-                    [from_replicas, to_replicas].concat(),
+                    [standalone_forward(), from_replicas, to_replicas].concat(),
                 ),
             ],
             ports: [&plan.ruleset, &plan.ruleset_ipv6].map(|ruleset| published_ports(plan, ruleset)),
@@ -115,6 +121,23 @@ impl AnchorRules {
         }
         commands.join("\n") + "\n"
     }
+}
+
+/// Returns the rules that keep standalone containers from the node's control ports.
+fn standalone_input() -> Vec<String> {
+    vec![
+        format!("{FIRST_PACKET} {FROM_STANDALONE} meta l4proto {{ tcp, udp }} th dport 53 accept"),
+        format!("{FIRST_PACKET} {FROM_STANDALONE} goto unchecked"),
+    ]
+}
+
+/// Returns the rules between standalone containers and other hosts. The first repeats the rule of their own table that admits only
+/// published ports, since that table may be restored after the service table.
+fn standalone_forward() -> Vec<String> {
+    vec![
+        format!("{FIRST_PACKET} {TO_STANDALONE} iifname != \"gl*\" ct status & dnat == 0 drop"),
+        format!("{FIRST_PACKET} {FROM_STANDALONE} oifname != \"gl*\" goto unchecked"),
+    ]
 }
 
 /// Returns the ports that are published on every address and that no host program has. Ports without a ready replica are

@@ -635,6 +635,7 @@ fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chai
             &[
                 drop_unqueued.clone(),
                 format!("ct state new iifname \"gv*\" {SET_CHECKED}"),
+                format!("ct state new iifname \"gl*\" {SET_CHECKED}"),
                 format!("ct state new iifname \"gv*\" jump {FROM_ISOLATED}"),
                 format!("ip saddr @{CONFINED} goto confine"),
                 text("ct state new iifname \"gv*\" jump control"),

@@ -189,10 +189,10 @@ fn nftables_input_rules_apply_to_published_ports() {
 }
 
 /// The directory of a node's anchor. Its process is stopped on drop, also if the test fails.
-struct AnchorOwner(PathBuf);
+pub(crate) struct AnchorOwner(PathBuf);
 
 impl AnchorOwner {
-    fn start(node: &mut Node) -> Self {
+    pub(crate) fn start(node: &mut Node) -> Self {
         let directory = node.config.run_dir.with_file_name("anchor");
         node.config.anchor_dir = Some(directory.clone());
         node.restart();

@@ -9,6 +9,7 @@ use gantry_datapath::{Drift, LocalAttachment, LocalConfig, LocalNetwork, LocalPo
 use gantry_model::ReplicaId;
 use gantry_model::spec::Protocol;
 
+use crate::firewall::AnchorOwner;
 use crate::lab::{self, Lab, Node, OUTSIDE, Replica, request_tcp, request_udp, underlay_address};
 
 fn at(address: Ipv4Addr, port: u16) -> SocketAddr {
@@ -337,4 +338,26 @@ fn detach_and_teardown_leave_nothing_behind() {
     );
     assert_eq!(before, after);
     assert!(!run_dir.exists());
+}
+
+#[test]
+fn a_flush_opens_neither_containers_nor_the_node() {
+    let mut lab = Lab::start(1);
+    let _owner = AnchorOwner::start(&mut lab.nodes[0]);
+    let node = &lab.nodes[0];
+    let (_dir, run_dir) = run_dir();
+    let local = Local::open(node, &run_dir);
+    let container = local.container(901);
+    let neighbor = local.container(902);
+    lab.outside
+        .ip(&format!("route add {}/32 via {}", container.address, node.address));
+    let closed_port = at(node.address, 81);
+    let failure = || container.run(move || request_tcp(closed_port)).unwrap_err().kind();
+    assert_eq!(failure(), ErrorKind::ConnectionRefused);
+
+    node.machine.command("nft flush ruleset");
+    assert_eq!(failure(), ErrorKind::TimedOut);
+    let unpublished = at(container.address, 80);
+    lab.outside.run(move || request_tcp(unpublished)).unwrap_err();
+    neighbor.run(move || request_tcp(unpublished)).unwrap();
 }

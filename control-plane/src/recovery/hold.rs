@@ -35,6 +35,7 @@ use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{ContainerSpec, LocalKind, ServiceSpec, VOLUME_SLOT};
 use gantry_model::{ApiError, DurationMs, NodeId, ObjectRef, plural};
 use gantry_proto::internal::AnnounceRecoveryReply;
+use gantry_reconcile::end_removed_pod;
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
 use super::{announce, liveness};
@@ -278,7 +279,8 @@ impl Findings {
         let present: BTreeSet<u64> = reply.replicas.iter().map(|replica| replica.id).collect();
         for replica in state.replicas_on(node.id) {
             if !present.contains(&replica.id.0) {
-                self.corrections.extend(forget_removed(replica));
+                self.corrections
+                    .extend(end_removed_pod(state, replica).or_else(|| forget_removed(replica)));
             }
         }
     }

@@ -141,7 +141,7 @@ pub use host_paths::host_path_warnings;
 pub use invariant::{InvariantViolation, check_invariants};
 pub use job_results::{JobResults, has_failed};
 pub use names::replica_name;
-pub use node_removal::{describe_data_holding, is_node_directory, remove_node};
+pub use node_removal::{describe_data_holding, end_removed_pod, is_node_directory, remove_node};
 pub use peak_usage::{live_specs, replicas_max};
 pub use plan::{Acks, HISTORY_PER_SLOT, NoAcks, ServicePlan, View, WatchStatus};
 pub use quota_usage::quota_usage;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use gantry_model::object::{Node, Replica, VolumeRecord};
+use gantry_model::object::{Node, Replica, StopCause, StopReason, VolumeRecord};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::LocalKind;
 use gantry_model::{NodeId, ServiceId};
@@ -72,4 +72,20 @@ pub fn remove_node(state: &State, node: NodeId) -> Vec<Op> {
     let deleted = state.replicas_on(node).filter(|replica| !stays(replica));
     let keys = deleted.map(|replica| Key::Replica(replica.id)).chain([Key::Node(node)]);
     keys.map(Op::Delete).collect()
+}
+
+/// Returns the operation that marks a pod without a workload as lost, when a restore finds that its node has removed it. If its record
+/// were deleted like that of another replica, the same pod would run again, and perhaps on another node.
+#[must_use]
+pub fn end_removed_pod(state: &State, replica: &Replica) -> Option<Op> {
+    let service = state.service(replica.service)?;
+    let is_single = service.metadata.single_replica.is_some() && service.spec.behavior.needs_workload_to_recover();
+    let has_started = replica.is_active() && replica.observed.phase > Phase::Assigned;
+    // A leader that fails repeats the comparison.
+    let is_marked = replica.desired_reason.is(StopCause::NodeDown);
+    (is_single && (has_started || is_marked || replica.is_stopped_by_node())).then(|| Op::SetDesiredState {
+        replica: replica.id,
+        desired: Desired::Stop,
+        reason: StopReason::new(StopCause::NodeDown, "its node removed it before the recovery"),
+    })
 }

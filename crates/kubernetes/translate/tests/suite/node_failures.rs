@@ -552,3 +552,19 @@ fn the_out_of_service_taint_ends_the_pods_that_wait_for_their_node() {
         assert!(left.iter().all(|pod| pod.text("spec.nodeName") != node), "{object}");
     }
 }
+
+#[test]
+fn a_pod_that_its_node_has_removed_before_a_restore_does_not_run_again() {
+    for policy in ["Always", "Never"] {
+        let mut cluster = Cluster::with_nodes(2);
+        cluster.apply("Pod/a", &format!("spec: {{restartPolicy: {policy}}}"));
+        let state = cluster.state();
+        let replica = state.replicas().next().unwrap();
+        let op = gantry_reconcile::end_removed_pod(state, replica).unwrap();
+        let transaction = gantry_state::Transaction::new(cluster.now(), vec![op]);
+        cluster.submit(&transaction);
+        cluster.wait(5);
+        assert_eq!(cluster.find("Pod/a"), None, "{policy}");
+        assert_eq!(cluster.state().replicas().count(), 0, "{policy}");
+    }
+}

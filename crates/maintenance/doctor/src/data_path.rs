@@ -61,7 +61,8 @@ pub fn data_path(survey: &Survey) -> Check {
         check_remote(&mut check, node, &nodes);
     }
     // A published port can lead to a replica on any node.
-    let is_cluster_network_broken = check.status == Status::Error;
+    let is_cluster_network_broken =
+        check.status == Status::Error || nodes.values().any(|node| node.lacks_tunnel_to_any(&nodes));
     for (id, node) in &nodes {
         for entry_point in &node.report.entry_points {
             let is_ingress = entry_point.service.is_empty();
@@ -102,6 +103,11 @@ impl ProbedNode<'_> {
     fn cannot_forward(&self) -> bool {
         self.probes(Path::LocalReplica, Outcome::Failed)
             .any(|probe| !probe.address.contains(':'))
+    }
+
+    fn lacks_tunnel_to_any(&self, nodes: &ProbedNodes<'_>) -> bool {
+        let mut paths = self.member.degraded_paths.iter();
+        paths.any(|path| nodes.contains_key(path.node.as_str()) && self.lacks_tunnel_to(&path.node))
     }
 
     /// Returns whether the check of ports reports that the tunnel that replicas use to reach a node is down.

@@ -320,7 +320,10 @@ fn probes_that_prove_nothing_raise_no_alarm() {
     expect_none(&to_beta, |reply| silence(&mut reply.nodes[1]));
     expect_none(&to_beta, |reply| data_path(reply, 1).uptime_ms = 0);
     expect_none(&to_beta[..1], |reply| data_path(reply, 0).uptime_ms = 0);
-    expect_none(&to_beta[..1], |reply| cut_path(reply, Transport::Wireguard));
+    expect_none(&to_beta, |reply| {
+        cut_path(reply, Transport::Wireguard);
+        data_path(reply, 1).entry_points[0].service = "shop/web".to_string();
+    });
     expect_none(&to_beta[1..], |reply| data_path(reply, 1).entry_points.clear());
     expect_none(
         &[

@@ -48,7 +48,7 @@ pub fn handler_of(resource: &ResourceType) -> &'static dyn Handler {
         KubeKind::PersistentVolumeClaim => &crate::storage::Claims,
         KubeKind::PersistentVolume => &crate::storage::Volumes,
         KubeKind::CSIDriver => &crate::storage::csi::drivers::Drivers,
-        KubeKind::StorageClass => &crate::storage::CLASSES,
+        KubeKind::StorageClass => &crate::storage::Classes,
         KubeKind::HorizontalPodAutoscaler | KubeKind::PodDisruptionBudget => &crate::policy::Policies,
         KubeKind::ResourceQuota => &QUOTAS,
         KubeKind::LimitRange => &crate::policy::LimitRanges,

@@ -6,6 +6,7 @@
 mod binding;
 mod capacity;
 mod claims;
+mod classes;
 pub(crate) mod csi;
 mod first_consumers;
 mod mounts;
@@ -35,6 +36,7 @@ use crate::{Object, document, uid};
 
 pub(crate) use binding::{has_claim, is_static, offered_volumes, sync_claim, sync_volume};
 pub(crate) use claims::{Claims, FINALIZER, check_templates};
+pub(crate) use classes::Classes;
 pub(crate) use first_consumers::{bind_on_node, offers};
 pub(crate) use mounts::{has_outdated_shares, mark_file_shares, update_shares};
 pub(crate) use pending::SELECTED_NODE;
@@ -61,7 +63,7 @@ const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 /// The annotation of a volume that names its provisioner.
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 
-pub(crate) static CLASSES: WithBuiltIns = WithBuiltIns {
+static CLASSES: WithBuiltIns = WithBuiltIns {
     names: &[CLASS],
     constant: default_class,
     refusal: "it is built in",
@@ -72,8 +74,7 @@ pub(crate) static CLASSES: WithBuiltIns = WithBuiltIns {
 
 fn default_class(state: &State, resource: &ResourceType, name: &str) -> Object {
     let annotations = json!({DEFAULT_CLASS: "true"});
-    let metadata =
-        json!({"name": name, "uid": uid::of_view(0, KubeKind::StorageClass.as_str()), "annotations": annotations});
+    let metadata = json!({"name": name, "uid": uid::of_storable_view(0, KubeKind::StorageClass.as_str()), "annotations": annotations});
     let mut object = Object::constant(state, resource, metadata);
     object.value.set("provisioner", PROVISIONER);
     object.value.set("reclaimPolicy", reclaim::DELETE);
@@ -97,7 +98,9 @@ fn class_name(object: &Value) -> Option<&str> {
 /// Returns the class of a claim that names none: the newest default, which a submitted one is.
 fn default_class_name(state: &State) -> String {
     let mut classes = document::read_all(state, KubeKind::StorageClass, None);
-    classes.retain(|class| class.at("metadata.annotations")[DEFAULT_CLASS] == "true");
+    classes.retain(|class| {
+        class.text("metadata.name") != CLASS && class.at("metadata.annotations")[DEFAULT_CLASS] == "true"
+    });
     let created_at = |class: &&Value| class.text("metadata.creationTimestamp").to_string();
     let newest = classes.iter().rev().max_by_key(created_at);
     newest.map_or(CLASS, |class| class.text("metadata.name")).to_string()

@@ -522,3 +522,22 @@ fn a_deleted_attributes_class_remains_while_a_volume_refers_to_it() {
     cluster.delete(VOLUME);
     assert_eq!(cluster.find(CLASS), None);
 }
+
+#[test]
+fn the_built_in_class_can_be_unmarked_as_the_default() {
+    const STANDARD: &str = "StorageClass/standard";
+    const DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";
+    let mut cluster = Cluster::new();
+    let before = cluster.get(STANDARD);
+    cluster.apply(STANDARD, &format!("metadata: {{annotations: {{{DEFAULT}: 'false'}}}}"));
+    cluster.assert_warned("until you mark another class");
+    let after = cluster.get(STANDARD);
+    assert_eq!(after.string_map("metadata.annotations")[DEFAULT], "false");
+    assert_eq!(after.text("metadata.uid"), before.text("metadata.uid"));
+    assert_eq!(cluster.names("StorageClass"), ["standard"]);
+    assert_refused(
+        cluster.try_apply(STANDARD, "allowVolumeExpansion: false"),
+        403,
+        "built in",
+    );
+}

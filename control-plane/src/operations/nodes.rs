@@ -2,12 +2,10 @@
 
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::event::EventKind;
-use gantry_model::object::{Availability, Node, NodeStatus, Role, VolumeRecord, check_label};
-use gantry_model::volume_copy::CopyKind;
+use gantry_model::object::{Availability, Node, NodeStatus, Role, check_label};
 use gantry_model::{ApiError, DurationMs, NodeId, ObjectRef};
 use gantry_proto::Convert;
 use gantry_proto::api::{RemoveNodeRequest, UpdateNodeRequest};
-use gantry_reconcile::copies::Located;
 use gantry_reconcile::{describe_data_holding, may_abandon, remove_node};
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
@@ -190,32 +188,7 @@ fn decide_removal_of(
 fn abandoned_volumes(state: &State, node: &Node, request: &RemoveNodeRequest) -> Result<Option<NewEvent>, ApiError> {
     /// Keeps the message within the size of a gRPC status.
     const LISTED_MAX: usize = 30;
-    let mut volumes = describe_data_holding(state, node);
-    let rivals = Located::on(node).filter(|located| {
-        located.is_unverified() && located.copy.kind != CopyKind::Deleted && !located.copy.user.is_empty()
-    });
-    let rivals = rivals.filter(|located| {
-        !state
-            .record_of(located.name)
-            .is_some_and(|record| located.is_bound(record))
-    });
-    volumes.extend(rivals.map(|located| {
-        format!(
-            "{} {} ({}), which is newer than the cluster's backup",
-            located.copy.kind, located.name, located.copy.user
-        )
-    }));
-    let is_duplicate = |located: &Located<'_>| {
-        let is_unrelated = |record: &VolumeRecord| {
-            let known = record.lineages.get(located.name);
-            record.pinned && record.node != node.id && known.is_some_and(|known| !known.includes(&located.copy.lineage))
-        };
-        located.copy.kind == CopyKind::Current
-            && !located.is_unverified()
-            && state.record_of(located.name).is_some_and(is_unrelated)
-    };
-    let duplicates = Located::on(node).filter(is_duplicate);
-    volumes.extend(duplicates.map(|located| format!("a duplicate of volume {} with data of its own", located.name)));
+    let volumes = describe_data_holding(state, node);
     if volumes.is_empty() {
         return Ok(None);
     }

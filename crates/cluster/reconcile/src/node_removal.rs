@@ -6,9 +6,11 @@ use std::path::Path;
 use gantry_model::object::{Node, Replica, StopCause, StopReason, VolumeRecord};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::LocalKind;
+use gantry_model::volume_copy::CopyKind;
 use gantry_model::{NodeId, ServiceId};
 use gantry_state::{Key, Op, State};
 
+use crate::copies::Located;
 use crate::waking::has_slept;
 
 /// The directories in which drivers and log shippers expect the files of a kubelet.
@@ -48,7 +50,38 @@ pub fn describe_data_holding(state: &State, node: &Node) -> Vec<String> {
     records
         .filter(|record| !is_node_directory(record.kind, &record.name))
         .map(describe)
+        .chain(describe_unique_copies(state, node))
         .collect()
+}
+
+/// Describes the copies on a node that no record refers to, and that may have writes which exist nowhere else.
+fn describe_unique_copies(state: &State, node: &Node) -> Vec<String> {
+    let rivals = Located::on(node).filter(|located| {
+        located.is_unverified() && located.copy.kind != CopyKind::Deleted && !located.copy.user.is_empty()
+    });
+    let rivals = rivals.filter(|located| {
+        !state
+            .record_of(located.name)
+            .is_some_and(|record| located.is_bound(record))
+    });
+    let mut volumes = Vec::from_iter(rivals.map(|located| {
+        format!(
+            "{} {} ({}), which is newer than the cluster's backup",
+            located.copy.kind, located.name, located.copy.user
+        )
+    }));
+    let is_duplicate = |located: &Located<'_>| {
+        let is_unrelated = |record: &VolumeRecord| {
+            let known = record.lineages.get(located.name);
+            record.pinned && record.node != node.id && known.is_some_and(|known| !known.includes(&located.copy.lineage))
+        };
+        located.copy.kind == CopyKind::Current
+            && !located.is_unverified()
+            && state.record_of(located.name).is_some_and(is_unrelated)
+    };
+    let duplicates = Located::on(node).filter(is_duplicate);
+    volumes.extend(duplicates.map(|located| format!("a duplicate of volume {} with data of its own", located.name)));
+    volumes
 }
 
 /// Returns the operations that remove a node with its replicas. The records that keep work from being repeated stay: those of jobs, of pods

@@ -3,6 +3,7 @@
 use gantry_kube_objects::Json;
 use gantry_kube_translate::{DeleteOptions, Propagation, leases, nodes};
 use gantry_model::object::Replica;
+use gantry_model::volume_copy::{CopyKind, Lineage, VolumeCopy};
 use gantry_model::{DurationMs, Timestamp};
 
 use crate::cluster::{Cluster, assert_refused, condition};
@@ -567,4 +568,24 @@ fn a_pod_that_its_node_has_removed_before_a_restore_does_not_run_again() {
         assert_eq!(cluster.find("Pod/a"), None, "{policy}");
         assert_eq!(cluster.state().replicas().count(), 0, "{policy}");
     }
+}
+
+#[test]
+fn a_copy_from_before_a_restore_is_named_as_an_obstacle_to_the_removal_of_its_node() {
+    let cluster = Cluster::new();
+    let mut node = cluster.state().node_named("n1").unwrap().clone();
+    let copy = VolumeCopy {
+        volume: "shop_data".to_string(),
+        kind: CopyKind::Current,
+        lineage: Lineage::new(gantry_model::Uid(1)),
+        at: Timestamp(1),
+        user: "shop/db.1".to_string(),
+    };
+    node.facts.unverified_copies.insert(copy.volume.clone());
+    node.facts.copies.insert(copy.volume.clone(), copy);
+    let obstacles = gantry_reconcile::describe_data_holding(cluster.state(), &node).concat();
+    assert!(
+        obstacles.contains("shop_data (shop/db.1), which is newer"),
+        "{obstacles}"
+    );
 }

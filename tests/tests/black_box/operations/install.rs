@@ -193,6 +193,12 @@ fn getting_started_guide_runs_with_only_the_binary() {
             }
             "yaml" => fs::write(project.join("compose.yaml"), code).expect("the file can be written"),
             "sh" => output += &site.local_ok(&format!("cd hello\n{code}")),
+            _ if tag.starts_with("console") => {
+                for command in code.lines().filter_map(|line| line.strip_prefix("$ ")) {
+                    output += &site.local_ok(&format!("cd hello\n{command}"));
+                }
+            }
+            "sh no-run" | "text" => {}
             _ => panic!("unknown block tag '{tag}'"),
         }
     }

@@ -193,10 +193,12 @@ mod tests {
             "reference/ingress",
             "reference/kubernetes",
             "reference/operations",
+            "troubleshooting",
+            "tutorials",
         ];
         for entry in directories.into_iter().map(|name| docs().join(name)).flat_map(list) {
             let path = entry.expect("the entry is readable").path();
-            if path.is_dir() {
+            if path.extension().is_none_or(|extension| extension != "md") {
                 continue;
             }
             for words in command_lines(&fs::read_to_string(&path).expect("the page is readable")) {

@@ -1,8 +1,9 @@
 //! Scaling by demand: through overload, to zero and back.
 
+use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 
-use gantry_tests::{Cluster, ClusterSpec, CommandOutput, FileSystem, Lab, until};
+use gantry_tests::{Cluster, ClusterSpec, CommandOutput, FileSystem, Lab, binary, until};
 
 /// `site` is a web server that needs a moment before it listens. Its page `one` takes a second and fails if the replica has another such
 /// request, `stream` sends a line a second, `visits` counts in the container's own files, `saved` in a volume, and `db` asks the service `db`.
@@ -295,4 +296,46 @@ fn a_service_sleeps_through_a_power_cut_and_a_restart_of_its_agent() {
         &["--retry", "30", "--retry-delay", "1", "--retry-connrefused"],
     ));
     assert_eq!(answer.ok(), "1\n");
+}
+
+#[test]
+fn an_upload_that_outlasts_an_upgrade_of_the_ingress_wakes_its_service() {
+    let cluster = &start(
+        1,
+        1,
+        &SLEEPING_WEB.replace("port: 80 }", "port: 80, body_buffer: true }"),
+    );
+    let other_build = cluster.dir().join("gantry");
+    std::fs::copy(binary(), &other_build).expect("the program can be copied");
+    until_asleep(cluster, "web");
+    let mut command = cluster.lab.command("h1");
+    command.args("curl -fsSv --noproxy * -m 90 --expect100-timeout 90 -H Host:web.test -X POST -T -".split(' '));
+    command.arg(format!("http://{}/cgi-bin/visits", Lab::address("h2")));
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let mut upload = command.spawn().expect("curl is installed");
+    let trace = BufReader::new(upload.stderr.as_mut().expect("it is a pipe"));
+    let is_accepted = trace
+        .lines()
+        .map_while(Result::ok)
+        .any(|line| line.contains("100 Continue"));
+    assert!(is_accepted);
+
+    cluster.process("agent", "h2").kill();
+    cluster.start_agent_from("h2", &other_build.to_string_lossy());
+    let until_processes = |count: usize| {
+        until(&format!("{count} ingress processes have been confined"), || {
+            let found = cluster
+                .lab
+                .exec("h2", &["pgrep", "-u", "65520", "-f", "^gantry ingress serve"])
+                .out;
+            (found.lines().count() == count).then_some(()).ok_or(found)
+        });
+    };
+    until_processes(2);
+    // This closes curl's input, which ends the body.
+    assert_eq!(finish(upload).ok().trim(), "1");
+    until_processes(1);
 }

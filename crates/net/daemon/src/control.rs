@@ -122,6 +122,20 @@ impl Control {
         confine: impl FnOnce() -> io::Result<()>,
         shutdown: &CancellationToken,
     ) -> io::Result<()> {
+        self.serve_until(service, confine, shutdown, shutdown).await
+    }
+
+    /// Like [`Self::serve`], but after `shutdown` it still handles calls until `drained` is cancelled.
+    ///
+    /// # Errors
+    /// See [`Self::serve`].
+    pub async fn serve_until<S: Service>(
+        &self,
+        service: Arc<S>,
+        confine: impl FnOnce() -> io::Result<()>,
+        shutdown: &CancellationToken,
+        drained: &CancellationToken,
+    ) -> io::Result<()> {
         let listener = listen(&self.path)
             .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", self.path.display())))?;
         confine()?;
@@ -132,7 +146,7 @@ impl Control {
             identity: self.identity.clone(),
             shutdown: shutdown.clone(),
         });
-        while let Some(accepted) = shutdown.run_until_cancelled(listener.accept()).await {
+        while let Some(accepted) = drained.run_until_cancelled(listener.accept()).await {
             match accepted {
                 Ok((stream, _)) => drop(tokio::spawn(Arc::clone(&endpoint).handle_connection(stream))),
                 Err(error) => {
@@ -185,6 +199,8 @@ impl<S: Service> Endpoint<S> {
         let request = serde_json::from_slice::<Request<S::Request>>(&bytes);
         drop(bytes);
         let result = match request {
+            // No agent may adopt a process that accepts no clients.
+            Ok(Request::Identify) if self.shutdown.is_cancelled() => return Ok(()),
             Ok(Request::Identify) => return stream.write_all(&self.identity).await,
             Ok(Request::HandOver) => {
                 self.hand_over(&stream);

@@ -122,16 +122,24 @@ impl<Config: Serialize + DeserializeOwned + PartialEq> Handle<Config> {
     /// # Errors
     /// Fails if the process does not respond within 10 s, or rejects the request.
     pub async fn call<Response: DeserializeOwned>(&self, request: impl Serialize) -> Result<Response, ProcessError> {
-        let response = exchange(&self.launcher.socket, &Request::Call(request)).await;
-        let response: Result<Response, Rejection> = response.map_err(|error| self.launcher.unreachable(error))?;
-        response.map_err(|reason| ProcessError::Rejected {
-            name: self.launcher.name,
-            reason,
-        })
+        self.launcher.call(request).await
     }
 }
 
 impl Launcher {
+    /// Like [`Handle::call`], for whichever process serves the socket.
+    ///
+    /// # Errors
+    /// See [`Handle::call`].
+    pub async fn call<Response: DeserializeOwned>(&self, request: impl Serialize) -> Result<Response, ProcessError> {
+        let response = exchange(&self.socket, &Request::Call(request)).await;
+        let response: Result<Response, Rejection> = response.map_err(|error| self.unreachable(error))?;
+        response.map_err(|reason| ProcessError::Rejected {
+            name: self.name,
+            reason,
+        })
+    }
+
     /// Spawns the process and waits until it is ready. It runs in its own process group, so that terminal signals reach
     /// only the agent.
     async fn spawn(&self, input: &[u8]) -> io::Result<()> {

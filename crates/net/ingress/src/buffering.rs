@@ -7,7 +7,6 @@
 //! **Invariant:** a body without an announced length is forwarded only once it is complete.
 
 use std::pin::pin;
-use std::time::Duration;
 
 use bytes::Bytes;
 use gantry_model::ByteSize;
@@ -78,13 +77,13 @@ impl<'a> Buffering<'a> {
 
     async fn receive(&mut self, body: &mut ClientBody) -> Result<(), BodyError> {
         let worker = self.worker;
-        let grace = match body.size_hint().exact() {
-            Some(_) => Duration::ZERO,
-            None => BUFFERING_DRAIN_TIMEOUT,
-        };
+        let has_length = body.size_hint().exact().is_some();
         let mut drained = pin!(async move {
             worker.closing.cancelled().await;
-            tokio::time::sleep(grace).await;
+            if !has_length {
+                worker.common.updates_ended.cancelled().await;
+                tokio::time::sleep(BUFFERING_DRAIN_TIMEOUT).await;
+            }
         });
         loop {
             let data = tokio::select! {

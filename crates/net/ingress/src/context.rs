@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use gantry_env::Env;
 use gantry_model::net::Cidr;
+use tokio_util::sync::CancellationToken;
 
 use crate::access_log::AccessLog;
 use crate::budget::Account;
@@ -29,6 +30,8 @@ pub(crate) struct Shared {
     pub(crate) any_client: ClientPolicy,
     pub(crate) protection: ProtectionState,
     pub(crate) demand: Arc<Demand>,
+    /// Cancelled once no further table is to be expected.
+    pub(crate) updates_ended: CancellationToken,
     pub(crate) log: Option<AccessLog>,
     pub(crate) spool: Arc<Spool>,
     /// Open connections and UDP sessions.

@@ -16,6 +16,7 @@ use gantry_model::net::Cidr;
 use gantry_model::spec::Protocol;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
 
 use crate::access_log::AccessLog;
 use crate::budget::Account;
@@ -118,6 +119,7 @@ impl Ingress {
             upgrades: config.upgrades.clone(),
             any_client: ClientPolicy::new(None),
             protection: ProtectionState::default(),
+            updates_ended: CancellationToken::new(),
             log,
             spool: Arc::new(Spool::open(&spool_dir, &config.limits)),
             connections: 0.into(),
@@ -291,6 +293,11 @@ impl Ingress {
     /// Completes once a request has begun to wait for a wake-up since the last call of [`Self::take_demand`].
     pub async fn wait_for_demand(&self) {
         self.common.demand.wake_up_requested().await;
+    }
+
+    /// Announces that no further table will come, which fails the requests that wait for one.
+    pub fn end_updates(&self) {
+        self.common.updates_ended.cancel();
     }
 
     /// Stops accepting connections and waits until in-flight requests complete or the timeout expires.

@@ -59,7 +59,7 @@ pub(crate) enum Shed {
     Full,
     #[error("timed out waiting for a replica")]
     Expired,
-    #[error("the ingress was replaced while the request waited for a replica")]
+    #[error("the ingress was stopped while the request waited for a replica")]
     Draining,
 }
 
@@ -237,7 +237,7 @@ impl Waiting<'_> {
                 () = &mut departure => return Err(LeaseError::Abandoned),
                 () = worker.routing.changed.notified() => false,
                 () = self.place.granted() => true,
-                () = worker.closing.cancelled(), if self.pool.holds() => return Err(Shed::Draining.into()),
+                () = worker.common.updates_ended.cancelled(), if self.pool.holds() => return Err(Shed::Draining.into()),
                 () = tokio::time::sleep(wait) => false,
             };
             // The reactor and hyper get the chance to notice a client that has just left.

@@ -126,7 +126,7 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 pub const RELAY_BYTES: usize = 16 << 10;
 /// How long a process that has handed over its sockets still relays the replies of its UDP sessions.
 pub const UDP_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a process that has handed over its sockets still buffers a body of unknown length. It must have its routes afterwards.
+/// How long a process that gets no more updates still buffers a body of unknown length. It must have its routes afterwards.
 pub const BUFFERING_DRAIN_TIMEOUT: Duration = Duration::from_secs(55);
 /// Maximum number of a worker's connections to replicas that their rules keep idle for longer than the default: 8 MiB of read buffers.
 pub const LONG_IDLE_MAX: usize = 1024;

@@ -8,20 +8,26 @@ use gantry_model::ServiceId;
 use gantry_model::demand::Flow;
 
 use super::NAME;
+use super::predecessors::Predecessors;
 use super::wire::Request;
 use crate::ingress::Config;
 use crate::snapshot::SnapshotDelta;
 use crate::stats::{Report, ResponseCounts};
 
-/// A handle to a running ingress process.
+/// A handle to a running ingress process, and to those that it has replaced.
 #[derive(Debug)]
-pub struct Handle(gantry_daemon::Handle<Config>);
+pub struct Handle {
+    process: gantry_daemon::Handle<Config>,
+    predecessors: Predecessors,
+}
 
 impl Handle {
     /// Connects to the process that serves a control socket, regardless of which agent started it. Returns `None` if
     /// there is none.
     pub async fn find(socket: &Path) -> Option<Self> {
-        gantry_daemon::Handle::find(&launcher(socket)).await.map(Self)
+        let process = gantry_daemon::Handle::find(&launcher(socket)).await?;
+        let predecessors = Predecessors::of(launcher(socket));
+        Some(Self { process, predecessors })
     }
 
     /// Starts a process that replaces any running one and takes over its listening sockets.
@@ -29,31 +35,33 @@ impl Handle {
     /// # Errors
     /// Fails if the process does not start.
     pub async fn start(socket: &Path, config: Config) -> Result<Self, ProcessError> {
-        let started = gantry_daemon::Handle::start(&launcher(socket), config, ()).await;
-        started.map(Self)
+        let predecessors = Predecessors::of(launcher(socket));
+        predecessors.add_current().await;
+        let process = gantry_daemon::Handle::start(&launcher(socket), config, ()).await?;
+        Ok(Self { process, predecessors })
     }
 
     /// Returns whether the process runs this executable with this configuration.
     #[must_use]
     pub fn is_current(&self, config: &Config) -> bool {
-        self.0.is_current(config)
+        self.process.is_current(config)
     }
 
     /// Returns the ID of the process; `None` if it is in another PID namespace.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
-        self.0.pid()
+        self.process.pid()
     }
 
     /// Waits until the process exits.
     pub async fn exited(&self) {
-        self.0.exited().await;
+        self.process.exited().await;
     }
 
     /// Returns whether the process has exited.
     #[must_use]
     pub fn has_exited(&self) -> bool {
-        self.0.has_exited()
+        self.process.has_exited()
     }
 
     /// Changes the configuration of the process. Returns all errors that affect serving.
@@ -61,7 +69,10 @@ impl Handle {
     /// # Errors
     /// Fails if the process is unreachable or rejects the update.
     pub async fn apply(&self, delta: SnapshotDelta) -> Result<Vec<String>, ProcessError> {
-        self.0.call(Request::Change(Box::new(delta))).await
+        let change = Request::Change(Box::new(delta));
+        let problems = self.process.call(&change).await;
+        self.predecessors.apply(&change).await;
+        problems
     }
 
     /// Returns the metrics of the process since it started.
@@ -69,7 +80,7 @@ impl Handle {
     /// # Errors
     /// Fails if the process is unreachable.
     pub async fn report(&self) -> Result<Report, ProcessError> {
-        self.0.call(Request::Report).await
+        self.process.call(Request::Report).await
     }
 
     /// Returns the responses since the previous call, also if another agent made it.
@@ -77,7 +88,7 @@ impl Handle {
     /// # Errors
     /// Fails if the process is unreachable.
     pub async fn take_responses(&self) -> Result<ResponseCounts, ProcessError> {
-        self.0.call(Request::TakeResponses).await
+        self.process.call(Request::TakeResponses).await
     }
 
     /// Returns the flows since the previous call, also if another agent made it.
@@ -85,7 +96,9 @@ impl Handle {
     /// # Errors
     /// Fails if the process is unreachable.
     pub async fn take_demand(&self) -> Result<BTreeMap<ServiceId, Flow>, ProcessError> {
-        self.0.call(Request::TakeDemand).await
+        let mut flows: BTreeMap<ServiceId, Flow> = self.process.call(Request::TakeDemand).await?;
+        self.predecessors.add_demand(&mut flows).await;
+        Ok(flows)
     }
 
     /// Completes once a request has begun to wait for a wake-up since the last call of [`Self::take_demand`]. It is cancel-safe.
@@ -93,7 +106,14 @@ impl Handle {
     /// # Errors
     /// Fails if the process is unreachable.
     pub async fn wait_for_demand(&self) -> Result<(), ProcessError> {
-        while !self.0.call::<bool>(Request::WaitForDemand).await? {}
+        tokio::select! {
+            result = self.wait_for_own_demand() => result,
+            () = self.predecessors.wait_for_demand() => Ok(()),
+        }
+    }
+
+    async fn wait_for_own_demand(&self) -> Result<(), ProcessError> {
+        while !self.process.call::<bool>(Request::WaitForDemand).await? {}
         Ok(())
     }
 
@@ -102,7 +122,8 @@ impl Handle {
     /// # Errors
     /// Fails if the process is unreachable.
     pub async fn shutdown(&self) -> Result<(), ProcessError> {
-        self.0.call(Request::Shutdown).await
+        self.predecessors.stop_all().await;
+        self.process.call(Request::Shutdown).await
     }
 }
 

@@ -4,6 +4,7 @@
 //! handover waits in the accept queue.
 
 mod handle;
+mod predecessors;
 mod serve;
 mod wire;
 

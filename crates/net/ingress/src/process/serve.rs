@@ -18,10 +18,13 @@ use crate::snapshot::SnapshotDelta;
 use crate::table::Table;
 use crate::with_source;
 
-/// How long a process keeps its routes, which are no longer updated, after handing over its sockets. Only a client that ignores the
+/// How long a process keeps its routes once they are no longer updated. Only a client that ignores the
 /// shutdown of its HTTP/2 connection starts a request later.
 const ROUTING_TIMEOUT: Duration = Duration::from_secs(60);
 const _: () = assert!(BUFFERING_DRAIN_TIMEOUT.as_secs() < ROUTING_TIMEOUT.as_secs());
+
+/// How long a replaced process waits for its first update. The agent sends that at once, unless it has to restart first.
+const FIRST_UPDATE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval between checks for remaining connections.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -49,9 +52,15 @@ pub async fn run(env: Arc<dyn Env>, confine: fn() -> std::io::Result<()>) -> Res
         ingress,
         certificates: Mutex::default(),
         shutdown: CancellationToken::new(),
+        updated: CancellationToken::new(),
+        stopped: CancellationToken::new(),
     });
     tokio::spawn(limit_log());
-    let served = control.serve(Arc::clone(&server), confine, &server.shutdown).await;
+    let drained = CancellationToken::new();
+    tokio::spawn(Arc::clone(&server).finish_requests(drained.clone()));
+    let served = control
+        .serve_until(Arc::clone(&server), confine, &server.shutdown, &drained)
+        .await;
     served.map_err(|error| failed(error.to_string()))?;
     server.drain().await;
     Ok(())
@@ -73,7 +82,12 @@ struct Server {
     ingress: Ingress,
     /// Locked while a delta is applied.
     certificates: Mutex<Certificates>,
+    /// Cancelled when the process is replaced or stopped.
     shutdown: CancellationToken,
+    /// Cancelled by the first update after that.
+    updated: CancellationToken,
+    /// Cancelled when the agent stops the process.
+    stopped: CancellationToken,
 }
 
 impl Service for Server {
@@ -92,6 +106,7 @@ impl Service for Server {
                 Ok(Response::NeedsWakeUp(waited.is_ok()))
             }
             Request::Shutdown => {
+                self.stopped.cancel();
                 self.shutdown.cancel();
                 Ok(Response::ShuttingDown)
             }
@@ -105,6 +120,9 @@ impl Service for Server {
 
 impl Server {
     async fn apply_delta(&self, change: SnapshotDelta) -> Result<Response, IngressError> {
+        if self.shutdown.is_cancelled() {
+            self.updated.cancel();
+        }
         let mut current = self.certificates.lock().await;
         let table = self.ingress.table().updated(change);
         let (certificates, mut problems) = current.updated(table.snapshot());
@@ -114,9 +132,31 @@ impl Server {
         Ok(Response::Changed(problems))
     }
 
+    /// After the shutdown, cancels `drained` once no request needs the routes any more, or they have expired.
+    async fn finish_requests(self: Arc<Self>, drained: CancellationToken) {
+        self.shutdown.cancelled().await;
+        tokio::select! {
+            () = self.ingress.drain(Duration::MAX) => {}
+            () = self.expire_routes() => {}
+        }
+        drained.cancel();
+    }
+
+    /// Completes [`ROUTING_TIMEOUT`] after the updates have ended.
+    async fn expire_routes(&self) {
+        let is_stopped = tokio::time::timeout(FIRST_UPDATE_TIMEOUT, self.stopped.cancelled())
+            .await
+            .is_ok();
+        if !is_stopped && self.updated.is_cancelled() {
+            self.stopped.cancelled().await;
+        }
+        self.ingress.end_updates();
+        tokio::time::sleep(ROUTING_TIMEOUT).await;
+    }
+
     /// Waits until the last connection has closed. There is no deadline, because streams may last for days.
     async fn drain(&self) {
-        self.ingress.drain(ROUTING_TIMEOUT).await;
+        self.ingress.end_updates();
         if let Err(error) = self.ingress.apply(Table::default(), Certificates::default()).await {
             tracing::warn!(%error, "failed to remove the routes");
             return;

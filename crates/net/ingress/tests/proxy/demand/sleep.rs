@@ -182,11 +182,26 @@ fn health_checks_and_scrapes_are_no_demand() {
 }
 
 #[test]
-fn a_replaced_ingress_does_not_keep_requests_that_it_cannot_serve() {
+fn a_replaced_ingress_serves_a_waiting_request_after_the_wake_up() {
     let fixture = Fixture::new(|_| {});
     fixture.apply(&[], Some(asleep()));
     let mut client = fixture.enqueue("GET /", "\r\n");
     fixture.rig.runtime.block_on(fixture.rig.ingress.drain(Duration::ZERO));
+    fixture.apply(&[], Some(awake()));
+    fixture.apply(&[2], Some(awake()));
+    fixture.next().respond(200);
+    assert_eq!(status(&mut client), 200);
+}
+
+#[test]
+fn a_stopped_ingress_does_not_keep_requests_that_it_cannot_serve() {
+    let fixture = Fixture::new(|_| {});
+    fixture.apply(&[], Some(asleep()));
+    let mut client = fixture.enqueue("GET /", "\r\n");
+    fixture.rig.runtime.block_on(fixture.rig.ingress.drain(Duration::ZERO));
+    // The workers have begun to drain once they have applied this.
+    fixture.apply(&[], Some(asleep()));
+    fixture.rig.ingress.end_updates();
     assert_eq!(status(&mut client), 503);
     assert_eq!(client.reader.read(&mut [0]).ok(), Some(0));
 }

@@ -11,7 +11,7 @@ use gantry_state::{Op, Outcome, Precondition, PreconditionFailure, State, Transa
 use gantry_telemetry::SPAN_TARGET;
 use tracing::Instrument;
 
-use super::{editors, workloads};
+use super::{editors, tls_renewal, workloads};
 use crate::context::current_call::Call;
 use crate::context::{Context, Cost};
 use crate::operations::dynamic_admission::{Extent, TransactionReview};
@@ -166,6 +166,7 @@ impl Context {
         policy::check_write(state, &mut decision.transaction, has_host_access)?;
         gantry_kube_translate::verbs::check_limits(state, &mut decision.transaction)?;
         gantry_kube_translate::csi_volumes::admit(state, decision)?;
+        tls_renewal::check(state, &decision.transaction)?;
         editors::check(state, decision)
     }
 

@@ -39,6 +39,7 @@ pub mod services;
 pub mod settings;
 pub mod suspension;
 pub mod tags;
+mod tls_renewal;
 pub mod tls_secret;
 pub mod tokens;
 mod users;

@@ -5,6 +5,7 @@ use std::sync::{Mutex, PoisonError};
 
 use gantry_model::Timestamp;
 use gantry_model::object::DataRecord;
+use gantry_model::resource::DataEntries;
 use gantry_pki::Validity;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -19,6 +20,11 @@ static CHECKED: Mutex<BTreeMap<[u8; 32], bool>> = Mutex::new(BTreeMap::new());
 
 /// Returns whether `key` has a supported private key for the certificate in `chain`. They may be the same secret.
 pub fn has_matching_key(chain: &DataRecord, key: &DataRecord) -> bool {
+    is_key_pair(&chain.data, &key.data)
+}
+
+/// Like [`has_matching_key`], for content that may not be stored yet.
+pub(super) fn is_key_pair(chain: &DataEntries, key: &DataEntries) -> bool {
     let [chain, key] = [chain, key].map(pem);
     let digest: [u8; 32] = Sha256::new()
         .chain_update(Sha256::digest(&chain))
@@ -39,10 +45,10 @@ pub fn has_matching_key(chain: &DataRecord, key: &DataRecord) -> bool {
 }
 
 /// Returns the part of a secret that the ingress reads.
-fn pem(secret: &DataRecord) -> Vec<u8> {
-    match (secret.data.get("tls.crt"), secret.data.get("tls.key")) {
+fn pem(secret: &DataEntries) -> Vec<u8> {
+    match (secret.get("tls.crt"), secret.get("tls.key")) {
         (Some(chain), Some(key)) => [chain.0.as_slice(), key.0.as_slice()].join(&b'\n'),
-        _ => secret.bundle(),
+        _ => Vec::from_iter(secret.values().map(|value| value.0.as_slice())).join(&b'\n'),
     }
 }
 

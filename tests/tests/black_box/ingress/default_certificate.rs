@@ -39,32 +39,41 @@ fn until_trace_has(cluster: &Cluster, namespace: &str, text: &str) {
     });
 }
 
-/// Stores a certificate with another's key, and then a valid one again.
+/// A certificate with another's key is refused as a renewal, and reported as a first version.
 fn break_the_secret(cluster: &Cluster) {
     let read = |subject: &str| std::fs::read_to_string(issue(cluster, subject)).expect("the file exists");
     let other = read("other");
     let (key, _) = other.split_once("-----BEGIN CERT").expect("the key comes first");
     let path = cluster.manifest("mismatched.pem", &format!("{key}{}", read("broken")));
-    let _ = cluster.gantry(&["secret", "update", "edge/wildcard", &path]).ok();
-    until("the ingress has the new version", || {
-        let notes = cluster.gantry(&["ingress", "stats", "--node", "h2"]).err;
-        notes.contains("last valid certificate").then_some(()).ok_or(notes)
-    });
+    let refused = cluster.gantry(&["secret", "update", "edge/wildcard", &path]);
+    assert!(refused.err.contains("lacks a certificate"), "{refused:?}");
     until_trace_has(cluster, "shop", "CN=renewed");
+    let refused = cluster.gantry(&["secret", "rm", "edge/wildcard"]);
+    assert!(refused.err.contains("default certificate"), "{refused:?}");
+
+    let apply = |file: &str| {
+        let site = SITE
+            .replace("NAME", "wiki")
+            .replace("tls: default", "tls: { secret: own }");
+        let manifest = format!("{site}secrets: {{ own: {{ file: '{file}' }} }}\n");
+        cluster.gantry(&["apply", "-f", &cluster.manifest("wiki.yaml", &manifest)])
+    };
+    let _ = apply(&path).ok();
     for command in [
-        &["explain", "https://shop.apps.test/"][..],
+        &["explain", "https://wiki.apps.test/"][..],
         &["route", "ls"],
         &["doctor"],
     ] {
-        let output = cluster.gantry(command);
-        let text = output.out + &output.err;
-        assert!(text.contains("has no matching key"), "{command:?}: {text}");
+        until(&format!("{command:?} names the cause"), || {
+            let output = cluster.gantry(command);
+            let text = output.out + &output.err;
+            text.contains("has no matching key").then_some(()).ok_or(text)
+        });
     }
-    let refused = cluster.gantry(&["secret", "rm", "edge/wildcard"]);
-    assert!(refused.err.contains("default certificate"), "{refused:?}");
-    let _ = cluster
-        .gantry(&["secret", "update", "edge/wildcard", &issue(cluster, "renewed")])
-        .ok();
+    let _ = apply(&issue(cluster, "repaired")).ok();
+    let refused = apply(&path);
+    assert!(refused.err.contains("lacks a certificate"), "{refused:?}");
+    until_trace_has(cluster, "wiki", "CN=repaired");
 }
 
 #[test]

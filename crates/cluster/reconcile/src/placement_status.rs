@@ -10,7 +10,7 @@ use gantry_state::Key;
 use crate::budget::Disruption;
 use crate::builder::{Disposition, PlanBuilder};
 use crate::plan::View;
-use crate::volumes;
+use crate::{csi_placement, volumes};
 
 /// How long a replica waits for a node that lists no device of its kind. A driver may write its CDI spec minutes after the boot.
 const CDI_SPEC_TIMEOUT: DurationMs = DurationMs::secs(300);
@@ -74,6 +74,7 @@ pub(crate) fn node_placement_status(builder: &PlanBuilder<'_>, replica: &Replica
     }
     if let Some((_, reason)) =
         taint_eviction(builder.view, node, spec, replica).filter(|(due, _)| *due <= builder.view.now)
+        && (replica.slot.index().is_some() || !csi_placement::outlasts_taint(builder.view.state, spec, node))
     {
         return PlacementStatus::MustMigrate(reason);
     }

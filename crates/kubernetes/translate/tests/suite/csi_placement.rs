@@ -476,3 +476,34 @@ fn a_taint_evicts_the_driver_after_its_volumes_are_unstaged() {
     cluster.wait(10);
     assert_eq!(count(&cluster), 0);
 }
+
+#[test]
+fn a_driver_outlasts_its_toleration_until_its_volumes_are_unstaged() {
+    let mut cluster = with_driver_on(&["n1"]);
+    let pod = json!({
+        "containers": [{"name": "main", "volumeMounts": [{"name": "pods", "mountPath": "/pods"}]}],
+        "volumes": [{"name": "pods", "hostPath": {"path": "/var/lib/kubelet/pods"}}],
+        "tolerations": [{"key": "repair", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 5}],
+    });
+    cluster.apply(
+        "DaemonSet/driver",
+        &json!({"spec": {"template": {"spec": pod}}}).to_string(),
+    );
+    let node = cluster.state().node_named("n1").expect("the node exists").id;
+    let driver = cluster.state().replicas_on(node).next().expect("the driver runs").id;
+    let runs = |cluster: &Cluster| {
+        cluster
+            .state()
+            .replica(driver)
+            .is_some_and(|replica| replica.is_active())
+    };
+    bind(&mut cluster, "data");
+    deploy(&mut cluster, 1);
+    register(&mut cluster, "n2", None);
+    cluster.apply("Node/n1", "spec: {taints: [{key: repair, effect: NoExecute}]}");
+    cluster.wait(30);
+    assert!(runs(&cluster));
+    release(&mut cluster, "n1");
+    cluster.wait(10);
+    assert!(!runs(&cluster));
+}

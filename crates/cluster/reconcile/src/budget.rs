@@ -6,6 +6,7 @@
 //! **Invariant:** a plan never takes a replica out of service in violation of the budget, unless the user requested it
 //! (scale-in, deletion, an update that cannot start first) or it is unavoidable (the node is gone).
 
+use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::fmt;
 
@@ -115,15 +116,29 @@ pub(crate) fn shared(state: &State, service: &Service) -> Vec<SharedBudgetStatus
 
 /// Whether a budget keeps a running replica of a job although it is not ready, as `IfHealthyBudget` does in Kubernetes. A replica is not
 /// ready from the exit of its first container until it has completed, and an eviction in that time would count as a failure.
-pub(crate) fn protects_unready(state: &State, service: &Service, replica: &Replica) -> bool {
+/// `is_unmet` caches the count for all replicas of the service.
+pub(crate) fn protects_unready(state: &State, service: &Service, replica: &Replica, is_unmet: &OnceCell<bool>) -> bool {
     service.spec.mode.is_job()
         && replica.is_active()
         && replica.observed.phase == Phase::Running
         && !replica.is_ready()
         && !state.is_outside_shared_budgets(service, replica)
-        && shared(state, service)
-            .iter()
-            .any(|status| status.serving < status.required)
+        && *is_unmet.get_or_init(|| {
+            let mut budgets = service.spec.placement.shared_budgets.iter().zip(shared(state, service));
+            budgets.any(|(budget, status)| !budget.always_evicts_unready && status.serving < status.required)
+        })
+}
+
+/// Describes a budget that allows no eviction of the service's replicas, with its name if it is shared.
+pub(crate) fn exhausted_for_evictions(state: &State, service: &Service) -> Option<String> {
+    let budgets = &service.spec.placement.shared_budgets;
+    if budgets.is_empty() {
+        return Budget::own(state, service)?.exhausted();
+    }
+    budgets.iter().zip(shared(state, service)).find_map(|(budget, status)| {
+        let counts = Budget::from(&status);
+        (status.remaining() == 0).then(|| format!("its disruption budget {} {counts}", budget.name))
+    })
 }
 
 /// Returns a budget of the service that forbids stopping all of `replicas`, which may belong to any services.
@@ -183,7 +198,7 @@ pub fn drain_blocker(state: &State, service: &Service, nodes: &[NodeId]) -> Opti
         |replica: &Replica| replica.node.is_some_and(|node| nodes.contains(&node)) && serves(state, replica);
     let cannot_overlap = crate::is_exclusive(spec) || !spec.placement.attached_volumes.is_empty();
     let must_stop = cannot_overlap && !spec.is_pinned() && state.replicas_of(service.id).any(is_drained);
-    Budget::of(state, service).filter(|_| must_stop)?.exhausted()
+    must_stop.then(|| exhausted_for_evictions(state, service))?
 }
 
 /// Describes the disruption budget if it forbids stopping the replica now.
@@ -192,9 +207,9 @@ pub fn eviction_blocker(state: &State, replica: &Replica) -> Option<String> {
     let is_other_serving =
         |other: &Replica| other.slot == replica.slot && other.id != replica.id && serves(state, other);
     let service = state.service(replica.service)?;
-    let is_counted = serves(state, replica) || protects_unready(state, service, replica);
+    let is_counted = serves(state, replica) || protects_unready(state, service, replica, &OnceCell::new());
     if !is_counted || state.replicas_of(replica.service).any(is_other_serving) {
         return None;
     }
-    Budget::of(state, service)?.exhausted()
+    exhausted_for_evictions(state, service)
 }

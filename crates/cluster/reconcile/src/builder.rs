@@ -68,6 +68,8 @@ pub(crate) struct PlanBuilder<'a> {
     pub(crate) budget: Option<Budget>,
     /// The same for all other disruptions. It may read the replicas of other services, so it is computed on first use.
     eviction_budget: OnceCell<Option<Budget>>,
+    /// The cache of [`budget::protects_unready`].
+    is_budget_unmet: OnceCell<bool>,
     /// Disruptions that this plan has charged to the budget.
     disrupted: u32,
     /// By revision, the nodes that rejected replicas of the service, each with its latest rejected replica.
@@ -121,6 +123,7 @@ impl<'a> PlanBuilder<'a> {
             changed: None,
             budget: Budget::for_update(view.state, service),
             eviction_budget: OnceCell::new(),
+            is_budget_unmet: OnceCell::new(),
             disrupted: 0,
             rejected,
             allowance: None,
@@ -362,7 +365,8 @@ impl<'a> PlanBuilder<'a> {
         let is_other_serving =
             |other: &&&Replica| other.id != replica.id && budget::serves(state, other) && !self.is_retired(other);
         let others = self.slot(replica.slot).iter();
-        let is_counted = budget::serves(state, replica) || budget::protects_unready(state, self.service, replica);
+        let is_counted = budget::serves(state, replica)
+            || budget::protects_unready(state, self.service, replica, &self.is_budget_unmet);
         if !is_counted || self.is_retired(replica) || others.filter(is_other_serving).count() > 0 {
             return true;
         }

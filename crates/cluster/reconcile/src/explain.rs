@@ -164,9 +164,7 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
             RolloutState::Completed | RolloutState::Superseded => {}
         }
     }
-    diagnosis
-        .reasons
-        .extend(applied_budget(state, service).and_then(budget::Budget::exhausted));
+    diagnosis.reasons.extend(exhausted_budget(state, service));
     if let Some(stage) = strategy::awaiting_promotion(service) {
         diagnosis.reasons.push(stage);
         diagnosis.hint = hint!(
@@ -398,15 +396,15 @@ fn volume_data_note(replica: &Replica) -> Option<&NodeRejection> {
         .find(|rejection| rejection.filter == Filter::VolumeData)
 }
 
-/// Returns the disruption budget while replicas are being replaced by a rollout or a node drain.
-fn applied_budget(state: &State, service: &Service) -> Option<budget::Budget> {
+/// Describes an exhausted disruption budget while replicas are being replaced by a rollout or a node drain.
+fn exhausted_budget(state: &State, service: &Service) -> Option<String> {
     let drains = |replica: &Replica| {
         let node = replica.node.and_then(|node| state.node(node));
         replica.is_active() && node.is_some_and(|node| node.availability == Availability::Drain)
     };
     match service.rollout.as_deref().is_some_and(Rollout::is_running) {
-        true => budget::Budget::for_update(state, service),
-        false if state.replicas_of(service.id).any(drains) => budget::Budget::of(state, service),
+        true => budget::Budget::for_update(state, service)?.exhausted(),
+        false if state.replicas_of(service.id).any(drains) => budget::exhausted_for_evictions(state, service),
         false => None,
     }
 }

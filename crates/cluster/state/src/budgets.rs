@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use gantry_model::ServiceId;
 use gantry_model::object::{Replica, Service, Slot};
 use gantry_model::resource::LabelSelector;
-use gantry_model::spec::{Amount, Mode, SharedBudget};
+use gantry_model::spec::{Mode, SharedBudget};
 
 use crate::State;
 
@@ -33,7 +33,7 @@ impl SharedBudgetStatus {
 }
 
 impl State {
-    /// The status of each shared budget of a service. For each budget, it reads the namespace's services and the members' replicas.
+    /// The status of each shared budget of a service, in order. For each budget, it reads the namespace's services and the members' replicas.
     ///
     /// Nothing states how many replicas of a job should run. So, as in Kubernetes 1.34, a budget that is relative to that number allows no
     /// disruption of a job. For other services, such a budget leaves the jobs out.
@@ -42,8 +42,7 @@ impl State {
         let status_of = |budget: &SharedBudget| {
             let selector = selector_of(budget);
             let mut status = SharedBudgetStatus::default();
-            let is_relative =
-                budget.max_unavailable.is_some() || !matches!(budget.min_available, Some(Amount::Count(_)));
+            let is_relative = budget.is_relative();
             let is_job = service.spec.mode.is_job();
             for member in self.services_in(&service.namespace) {
                 let mut budgets = member.spec.placement.shared_budgets.iter();

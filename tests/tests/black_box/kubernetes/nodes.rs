@@ -138,7 +138,10 @@ fn a_job_repeats_nothing_that_it_has_done_on_a_deleted_node() {
     ];
     let _ = cluster.kubectl(&budget).ok();
     let error = cluster.kubectl(&["delete", "node", "h2", "--timeout=3s"]).fails_with(1);
-    assert!(error.contains("its disruption budget allows 0 of 1"), "{error}");
+    assert!(
+        error.contains("its disruption budget") && error.contains("allows 0 of 1"),
+        "{error}"
+    );
     let _ = cluster.kubectl(&["delete", "pdb", "steps"]).ok();
     let _ = cluster
         .kubectl(&["wait", "node/h2", "--for=delete", "--timeout=60s"])

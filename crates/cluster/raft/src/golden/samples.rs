@@ -100,7 +100,9 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
     spec.rollback.clone_from(&spec.update);
     let placement = json!({
         "alternatives": [{"constraints": ["node.labels.disk==ssd"]}],
-        "shared_budgets": [{"name": "web", "min_available": {"count": 1}, "max_unavailable": {"percent": 25}}],
+        "shared_budgets": [{
+            "name": "web", "min_available": {"count": 1}, "max_unavailable": {"percent": 25}, "always_evicts_unready": true,
+        }],
         "label_affinity": [{"selector": "app=web", "within": "node.labels.zone", "rule": "anti_affinity"}],
     });
     *spec.placement = serde_json::from_value(placement).unwrap();

@@ -3,6 +3,7 @@
 //! **Invariant:** a gang is stopped only within its disruption budgets, and only if one of at least its priority then becomes complete.
 //! **Invariant:** of two incomplete gangs, at least one may stop the other.
 
+use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
 use gantry_model::object::{Availability, Replica, StopCause, StopReason};
@@ -180,10 +181,11 @@ fn within_budgets<'a, 'b>(state: &State, gangs: &[&'a WaitingGang<'b>]) -> Vec<&
         allowed.push(gang);
         let stopped: Vec<&Replica> = allowed.iter().flat_map(|other| &other.slots.running).copied().collect();
         let is_protected = gang.members.iter().any(|member| {
+            let is_unmet = OnceCell::new();
             exceeded_by(state, member, &stopped).is_some()
                 || state
                     .replicas_of(member.id)
-                    .any(|replica| protects_unready(state, member, replica))
+                    .any(|replica| protects_unready(state, member, replica, &is_unmet))
         });
         if is_protected {
             allowed.pop();

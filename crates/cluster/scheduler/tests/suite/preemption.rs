@@ -179,6 +179,7 @@ fn a_shared_budget_counts_the_victims_of_all_its_services() {
             selector: String::new(),
             min_available: Some(Amount::Count(min_available)),
             max_unavailable: None,
+            always_evicts_unready: false,
         }];
         cluster(&[node(1)], &[10, 11, 12, 13].map(|number| (1, number, spec.clone())))
     };

@@ -11,6 +11,7 @@ mod container;
 mod cron;
 mod demand;
 mod devices;
+mod disruption;
 mod docker_socket;
 mod environment;
 mod gang;
@@ -60,6 +61,7 @@ pub use container::{
 pub use cron::{Concurrency, CronError, CronSchedule, CronSpec};
 pub use demand::{DemandSpec, QUEUE_SIZE, QUEUE_TIMEOUT, SLEEP_AFTER};
 pub use devices::{DeviceGrant, GPU_KIND, WHOLE_DEVICE, format_devices, is_device, parse_device_fraction};
+pub use disruption::{Amount, SharedBudget};
 pub use environment::{EnvFrom, EnvValue, EnvVar, Environment, Expansion, ServiceLinks, ValueSource, expand_variables};
 pub use gang::{GANG_REPLICAS_MAX, Gang};
 pub use health::{HealthCheck, HealthTest};
@@ -93,9 +95,9 @@ pub use mount::{
     SubmittedVolume, TMPFS_HINT, TmpfsError, UNUSED_TARGET_PREFIX, VOLUME_SLOT, VolumeDevice, VolumeOptionError,
 };
 pub use placement::{
-    Affinity, Amount, Bound, Constraint, ConstraintKey, ConstraintOp, ConstraintSet, LabelAffinity, LabelSpread,
+    Affinity, Bound, Constraint, ConstraintKey, ConstraintOp, ConstraintSet, LabelAffinity, LabelSpread,
     PREFERENCES_MAX, PRIORITY_MAX, Placement, PlacementError, Preference, Rebalance, ServiceAffinity,
-    ServiceAffinityRule, SharedBudget, Strategy, VolumeRule, WEIGHT_MAX, version_parts,
+    ServiceAffinityRule, Strategy, VolumeRule, WEIGHT_MAX, version_parts,
 };
 pub use policy::{PolicyError, PolicyPeer, PolicyPorts, PolicyRule};
 pub use port::{ContainerPort, PORT_AUTO_MAX, PORT_AUTO_MIN, PortMapping, PortMode, PortSpec, Protocol};

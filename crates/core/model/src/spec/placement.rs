@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::disruption::{Amount, SharedBudget};
 use super::gang::Gang;
 use super::taint::Toleration;
 use crate::Name;
@@ -102,38 +103,6 @@ pub struct Placement {
     pub claim_access: Vec<crate::csi::ClaimAccess>,
 }
 
-/// A disruption budget for the replicas of all replicated services in the namespace that have a budget of this name.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SharedBudget {
-    /// Identifies the budget in its namespace.
-    pub name: String,
-    /// The label selector of the replicas that it counts; empty for all replicas of the services that share it.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub selector: String,
-    /// The number of replicas that must serve; all if absent.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub min_available: Option<Amount>,
-    /// The number of replicas that may be unavailable. It overrides `min_available`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub max_unavailable: Option<Amount>,
-}
-
-impl SharedBudget {
-    /// Returns how many of `replicas` must serve. Percentages are rounded up, as in a PodDisruptionBudget.
-    #[must_use]
-    pub fn required(&self, replicas: u32) -> u32 {
-        let resolve = |amount: Amount| match amount {
-            Amount::Count(count) => count,
-            Amount::Percent(percent) => replicas.saturating_mul(percent).div_ceil(100),
-        };
-        match self.max_unavailable {
-            Some(unavailable) => replicas.saturating_sub(resolve(unavailable)),
-            None => self.min_available.map_or(replicas, resolve),
-        }
-    }
-}
-
 /// Constraints that must all hold.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -187,27 +156,6 @@ pub struct LabelSpread {
     pub ignores_constraints: bool,
     /// Whether the nodes that are unschedulable or have an untolerated taint count too.
     pub ignores_taints: bool,
-}
-
-/// A number of replicas.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Amount {
-    /// An absolute count.
-    Count(u32),
-    /// A percentage, rounded down.
-    Percent(u32),
-}
-
-impl Amount {
-    /// Resolves the amount against a total of `replicas`.
-    #[must_use]
-    pub const fn of(self, replicas: u32) -> u32 {
-        match self {
-            Self::Count(count) => count,
-            Self::Percent(percent) => (replicas as u64 * percent as u64 / 100) as u32,
-        }
-    }
 }
 
 impl FromStr for Amount {

@@ -223,7 +223,7 @@ structs! {
     ScheduledBounds { Other: from time_zone min max; }
     SecretRef { Other: source namespace id; }
     ServiceAffinity { Other: service within rule; }
-    SharedBudget { Other: name selector min_available max_unavailable; }
+    SharedBudget { Other: name selector min_available max_unavailable always_evicts_unready; }
     SharedMount { Other: volume target read_only subpath; }
     SharedVolume { Other: name memory size projection csi; }
     CsiInlineVolume { Other: driver fs_type attributes is_read_only publish_secret; }

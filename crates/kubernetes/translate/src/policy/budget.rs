@@ -90,7 +90,8 @@ pub(super) fn stored_status(budget: &Value) -> Value {
 
 /// Whether a budget refers to the counts that workloads want. Nothing states that count for a Job, or for pods without a workload.
 fn is_relative(budget: &Value) -> bool {
-    budget.has("spec.maxUnavailable") || budget.at("spec.minAvailable").is_string()
+    let has_limit = budget.has("spec.maxUnavailable") || budget.has("spec.minAvailable");
+    has_limit && to_native(budget).is_relative()
 }
 
 fn is_job(service: &Service) -> bool {
@@ -191,7 +192,7 @@ pub(crate) fn eviction_blocker(
     let status = status(&state, budget);
     let [allowed, current, desired] =
         ["disruptionsAllowed", "currentHealthy", "desiredHealthy"].map(|field| status.integer(field).unwrap_or(0));
-    let is_always_allowed = budget.text("spec.unhealthyPodEvictionPolicy") == "AlwaysAllow";
+    let is_always_allowed = to_native(budget).always_evicts_unready;
     let is_uncounted = is_relative(budget) && service.is_some_and(is_job);
     if !is_healthy(&state, replica) && (is_always_allowed || (current >= desired && desired > 0 && !is_uncounted)) {
         return Ok(None);
@@ -257,5 +258,6 @@ fn to_native(budget: &Value) -> SharedBudget {
         selector: selector(budget).to_string(),
         min_available: amount("spec.minAvailable"),
         max_unavailable: amount("spec.maxUnavailable"),
+        always_evicts_unready: budget.text("spec.unhealthyPodEvictionPolicy") == "AlwaysAllow",
     }
 }

@@ -453,7 +453,7 @@ fn a_budget_of_any_age_holds_up_the_drain_of_a_pod_that_runs_to_completion() {
         cluster.wait(20);
         assert!(runs(&cluster), "{object}: {yaml}, {position}");
         cluster.delete("Node/n1");
-        cluster.assert_warned("(its disruption budget allows 0 of 1 replica");
+        cluster.assert_warned("(its disruption budget a allows 0 of 1 replica");
         assert!(runs(&cluster), "{object}: {yaml}, {position}");
         cluster.delete("PodDisruptionBudget/a");
         cluster.wait(5);
@@ -515,6 +515,16 @@ fn a_pod_that_a_drain_waits_for_is_not_evicted_while_it_completes() {
         assert_eq!(cluster.get(&format!("Pod/{pod}")).text("status.phase"), "Succeeded");
         assert_eq!(cluster.get("Job/a").integer("status.failed"), None);
     }
+}
+
+#[test]
+fn a_drain_evicts_an_unready_pod_of_a_job_if_its_budget_always_allows_that() {
+    let mut cluster = with_budgeted_job("minAvailable: 3, unhealthyPodEvictionPolicy: AlwaysAllow");
+    let pod = cluster.pod("Ready");
+    cluster.set_ready(&pod, false);
+    cluster.drain("n1");
+    cluster.wait(60);
+    assert_eq!(running(&cluster), 2, "{}", cluster.pods());
 }
 
 #[test]

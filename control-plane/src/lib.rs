@@ -15,6 +15,7 @@
 //! | `access` | Authenticates, authorizes and audits every request |
 //! | `recovery` | Backups of the state, repairs of a server, and the work after a restore |
 //! | `agents` | The calls to the agents |
+//! | `oidc` | The calls to OpenID Connect providers, and the verification of their tokens |
 //! | `context` | What all of them share: the state, the current call, the leader's term, and watches |
 //!
 //! **Invariant:** state that must survive a failover is never held only in memory.
@@ -27,6 +28,7 @@ mod api;
 mod context;
 mod leader_tasks;
 mod membership;
+mod oidc;
 mod operations;
 mod recovery;
 mod registry;

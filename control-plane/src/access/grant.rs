@@ -36,10 +36,20 @@ const ACCESS_TOPICS: &[Topic] = &[
     Topic::Resources(Kind::Role),
     Topic::Resources(Kind::RoleBinding),
     Topic::Table(Table::Identity),
+    Topic::Table(Table::SignIn),
 ];
 
 /// Interval at which an open call checks that its service account and pod exist. Pods change too often to check at every change.
 const ACCOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The resources whose writing issues a credential with a lifetime of its own.
+const CREDENTIALS: [&str; 5] = [
+    resource::USERS_TOKEN,
+    resource::JOIN_TOKENS,
+    resource::REGISTRY_TOKENS,
+    "serviceaccounts/token",
+    "certificatesigningrequests/approval",
+];
 
 /// The privileges of an authorized call that its handler depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,6 +96,21 @@ pub fn authorize(state: &State, principal: &Principal, requirement: &Requirement
         has_host_access: authorizer.allows(requirement.acting(principal), &host_access),
         is_shared_only,
     })
+}
+
+/// Keeps a caller who has signed in, whatever its roles, from issuing a credential that its provider could not withdraw.
+pub fn check_issuance(identity: &Identity, requirement: &Requirement) -> Result<(), Status> {
+    let issues_credential = |permission: &Attributes| {
+        CREDENTIALS.contains(&permission.resource.as_str())
+            && ![verb::GET, verb::LIST, verb::DELETE].contains(&permission.verb.as_str())
+    };
+    if identity.is_external && requirement.permissions.iter().any(issues_credential) {
+        return Err(denied(
+            identity,
+            "the credential would outlive the sign-in; issue it with an admin's certificate",
+        ));
+    }
+    Ok(())
 }
 
 /// What a call was admitted with.

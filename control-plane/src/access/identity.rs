@@ -14,6 +14,7 @@
 //! - The connection also has a client certificate: the header is ignored, even if the certificate has been revoked.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -21,6 +22,7 @@ use gantry_auth::Principal;
 use gantry_kube_translate::accounts::{self, AccountToken, Creator, Holder};
 use gantry_model::object::Role;
 use gantry_model::resource::UserRef;
+use gantry_model::sign_in::Session;
 use gantry_model::{ApiError, Timestamp};
 use gantry_pki::{AccessSecret, Peer};
 use gantry_rpc::status::{self, Rejection};
@@ -30,6 +32,8 @@ use hyper::header::{AUTHORIZATION, SEC_WEBSOCKET_PROTOCOL};
 use tonic::Status;
 
 use crate::access::console_session::SessionToken;
+use crate::access::id_token::{ForeignToken, IdToken};
+use crate::context::Context;
 
 /// Precedes a token in a WebSocket subprotocol, as in kube-apiserver. A browser can set no header on that request.
 pub const BEARER_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
@@ -39,12 +43,14 @@ pub const BEARER_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 pub enum Credential {
     /// A certificate that the cluster CA signed.
     Certificate(Peer),
-    /// A well-formed bearer token.
+    /// A well-formed bearer token, of a user or of the session of a sign-in.
     Bearer(AccessSecret),
     /// A well-formed token of a service account.
     Account(AccountToken),
     /// A well-formed token of a console session.
     Session(SessionToken),
+    /// An ID token that a provider has signed.
+    IdToken(Arc<IdToken>),
 }
 
 /// An authenticated caller.
@@ -55,6 +61,8 @@ pub struct Identity {
     pub role: Option<Role>,
     /// When the credential expires.
     pub expires_at: Timestamp,
+    /// Whether an outside issuer vouches for the caller.
+    pub is_external: bool,
 }
 
 impl Credential {
@@ -65,6 +73,14 @@ impl Credential {
         }
         let header = authorization(headers).ok_or_else(status::no_certificate)?;
         Self::from_authorization(&header).ok_or_else(invalid_token)
+    }
+
+    /// Like [`Self::of`], and also recognizes an ID token that the cached keys verify.
+    pub fn without_waiting(context: &Context, peer: Option<&Peer>, headers: &HeaderMap) -> Option<Self> {
+        match foreign_token(context, peer, headers) {
+            Some(token) => Some(Self::IdToken(Arc::new(token.verify_cached(context)?))),
+            None => Self::of(peer, headers).ok(),
+        }
     }
 
     /// Parses the header `Authorization`; `None` if it has no token in a known format.
@@ -89,6 +105,7 @@ impl Credential {
             Self::Bearer(secret) => secret.id().to_string(),
             Self::Account(token) => token.id(),
             Self::Session(token) => token.token_id().to_string(),
+            Self::IdToken(_) => "id-token".to_string(),
         }
     }
 
@@ -101,7 +118,7 @@ impl Credential {
             }),
             Self::Bearer(secret) => Some(Creator::Bearer(secret.id())),
             Self::Account(token) => Some(Creator::Account(token.clone())),
-            Self::Session(_) => None,
+            Self::Session(_) | Self::IdToken(_) => None,
         }
     }
 
@@ -109,15 +126,28 @@ impl Credential {
     pub fn is_user(&self) -> bool {
         match self {
             Self::Certificate(peer) => peer.role == Role::User,
-            Self::Bearer(_) | Self::Account(_) | Self::Session(_) => true,
+            Self::Bearer(_) | Self::Account(_) | Self::Session(_) | Self::IdToken(_) => true,
         }
     }
 
     /// Returns the caller, if the credential is valid in `state`.
     pub fn authenticate(&self, state: &State, now: Timestamp) -> Result<Identity, Status> {
         match self {
-            Self::Certificate(peer) => authenticate_certificate(state, peer),
-            Self::Bearer(secret) => authenticate_bearer(state, secret, now).ok_or_else(invalid_token),
+            Self::Certificate(peer) => authenticate_certificate(state, peer, now),
+            Self::Bearer(secret) => match state.session(secret.id()) {
+                Some(session) if secret.matches_digest(&session.secret_sha256) => {
+                    authenticate_sign_in(state, session, now)
+                }
+                Some(_) | None => authenticate_bearer(state, secret, now).ok_or_else(invalid_token),
+            },
+            Self::IdToken(token) => Ok(Identity {
+                principal: token
+                    .holder(state, now)
+                    .map_err(|error| status::unauthenticated(&error))?,
+                role: None,
+                expires_at: token.expires_at,
+                is_external: true,
+            }),
             Self::Session(token) => authenticate_session(state, token, now).ok_or_else(invalid_token),
             Self::Account(token) => authenticate_account(state, token, now).ok_or_else(invalid_account_token),
         }
@@ -125,15 +155,52 @@ impl Credential {
 }
 
 /// The TLS handshake has verified the signature and the lifetime, so only the subject's record in the state remains to be checked.
-fn authenticate_certificate(state: &State, peer: &Peer) -> Result<Identity, Status> {
-    let Some(principal) = certified(state, peer.role, &peer.id) else {
+fn authenticate_certificate(state: &State, peer: &Peer, now: Timestamp) -> Result<Identity, Status> {
+    if let Some(id) = Session::id_of_certificate(&peer.id) {
+        let session = state.session(id).ok_or_else(ended_session)?;
+        return Ok(Identity {
+            role: Some(peer.role),
+            ..authenticate_sign_in(state, session, now)?
+        });
+    }
+    let Some(principal) = certified(state, peer.role, &peer.id, now) else {
         return Err(invalid_certificate(state, peer));
     };
     Ok(Identity {
         principal,
         role: Some(peer.role),
         expires_at: peer.not_after,
+        is_external: false,
     })
+}
+
+/// The caller has proven that the session is its own, so it may learn why that gives no access.
+fn authenticate_sign_in(state: &State, session: &Session, now: Timestamp) -> Result<Identity, Status> {
+    if state.has_session_ended(session, now) {
+        return Err(ended_session());
+    }
+    if now >= session.active_until() {
+        let reason = match session.failure() {
+            "" => "is suspended until the provider confirms it".to_string(),
+            failure => format!("is suspended until the provider confirms it: {failure}"),
+        };
+        let error = ApiError::denied("session", reason).hint("wait, or sign in again with `gantry login`");
+        return Err(status::unauthenticated(&error));
+    }
+    Ok(Identity {
+        principal: Principal::external(&session.user, &session.groups),
+        role: None,
+        expires_at: session.active_until(),
+        is_external: true,
+    })
+}
+
+/// Returns the token of a request if it names an outside issuer. A cluster without providers does not look.
+pub fn foreign_token(context: &Context, peer: Option<&Peer>, headers: &HeaderMap) -> Option<ForeignToken> {
+    if peer.is_some() || context.raft.shared_state().providers().next().is_none() {
+        return None;
+    }
+    ForeignToken::parse(&authorization(headers)?)
 }
 
 /// Returns `None` if the access token is unknown, wrong or expired, or if its user has been deleted.
@@ -146,6 +213,7 @@ fn authenticate_bearer(state: &State, secret: &AccessSecret, now: Timestamp) -> 
         principal: user(state, &token.user)?,
         role: None,
         expires_at: token.expires_at,
+        is_external: false,
     })
 }
 
@@ -156,6 +224,7 @@ fn authenticate_session(state: &State, token: &SessionToken, now: Timestamp) -> 
         principal: user(state, &open.token.user)?,
         role: None,
         expires_at: open.session.expires_at.min(open.token.expires_at),
+        is_external: false,
     })
 }
 
@@ -166,6 +235,7 @@ fn authenticate_account(state: &State, token: &AccountToken, now: Timestamp) -> 
         principal: holder.principal,
         role: None,
         expires_at: holder.expires_at,
+        is_external: false,
     })
 }
 
@@ -185,7 +255,10 @@ fn authorization(headers: &HeaderMap) -> Option<Cow<'_, str>> {
 }
 
 /// Returns the principal of a certificate's subject, or `None` if it is revoked, a recovery has lost it, or its user does not exist.
-pub fn certified(state: &State, role: Role, id: &str) -> Option<Principal> {
+pub fn certified(state: &State, role: Role, id: &str, now: Timestamp) -> Option<Principal> {
+    if let Some(id) = Session::id_of_certificate(id) {
+        return Some(authenticate_sign_in(state, state.session(id)?, now).ok()?.principal);
+    }
     if state.is_revoked(id) || state.is_lost_identity(id) {
         return None;
     }
@@ -199,6 +272,9 @@ pub fn certified(state: &State, role: Role, id: &str) -> Option<Principal> {
 
 /// Returns the name under which the holder of a certificate is audited, even if the certificate is no longer valid.
 pub fn audit_name(state: &State, peer: &Peer) -> String {
+    if let Some(session) = Session::id_of_certificate(&peer.id).and_then(|id| state.session(id)) {
+        return session.user.clone();
+    }
     match peer.role {
         Role::Server => Principal::server(&peer.id).name,
         Role::Agent => Principal::node(&peer.id).name,
@@ -244,7 +320,11 @@ pub fn revoked(state: &State, peer: &Peer) -> Status {
 /// The same error for every cause, so that it does not reveal which token ids exist.
 fn invalid_token() -> Status {
     let error = ApiError::denied("bearer token", "is invalid, expired or revoked");
-    status::unauthenticated(&error.hint("get a new one from `gantry user token`"))
+    status::unauthenticated(&error.hint("get a new one from `gantry user token`, or sign in again with `gantry login`"))
+}
+
+fn ended_session() -> Status {
+    status::unauthenticated(&ApiError::denied("session", "has ended").hint("sign in again with `gantry login`"))
 }
 
 fn invalid_account_token() -> Status {

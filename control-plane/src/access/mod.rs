@@ -22,6 +22,7 @@ mod body;
 pub mod console_session;
 mod grant;
 mod http;
+mod id_token;
 mod identity;
 mod replicas;
 mod requests;
@@ -30,7 +31,7 @@ mod summaries;
 mod table;
 mod volumes;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -42,13 +43,13 @@ use axum::response::Response;
 use futures::FutureExt;
 use gantry_auth::resource::{NODES_PROXY, REPLICAS_EXEC, REPLICAS_PORT_FORWARD};
 use gantry_auth::{GROUP_MASTERS, Principal, verb};
-use gantry_model::ApiError;
 use gantry_model::audit::{AuditOutcome, AuditRecord};
 use gantry_model::object::Role;
+use gantry_model::{ApiError, ErrorCode};
 use gantry_pki::Peer;
 use gantry_rpc::Caller;
 use gantry_rpc::limiter::{Repeatable, Share};
-use gantry_rpc::status::{from_error, is_lost_identity, to_error};
+use gantry_rpc::status::{from_error, is_lost_identity, to_error, unauthenticated};
 use gantry_state::State;
 use gantry_telemetry::{SPAN_TARGET, continue_trace};
 use hyper::HeaderMap;
@@ -59,10 +60,12 @@ use tracing::{Instrument, Span, field};
 use crate::context::current_call::Call;
 use crate::context::lookup;
 use crate::context::{Context, Instruments};
+use crate::oidc;
 use crate::recovery::lost_nodes;
 pub use body::guard_response;
 use grant::{Admission, Grant, OpenCall};
 pub use http::{HttpCall, Refusal, token_holder};
+use id_token::ForeignToken;
 use identity::Identity;
 pub use identity::{BEARER_PROTOCOL, Credential, audit_name, certified};
 pub use requests::{Impersonation, Requirement};
@@ -237,11 +240,40 @@ impl Layer {
         headers: &HeaderMap,
         auditor: &mut Auditor,
     ) -> Result<(Credential, Identity), Status> {
-        let credential = Credential::of(caller.peer.as_ref(), headers)?;
-        let identity = self.authenticate(&credential).await?;
+        let (credential, identity) = match identity::foreign_token(&self.context, caller.peer.as_ref(), headers) {
+            Some(token) => self.authenticate_foreign(&token, caller.remote.ip()).boxed().await?,
+            None => {
+                let credential = Credential::of(caller.peer.as_ref(), headers)?;
+                let identity = self.authenticate(&credential).await?;
+                (credential, identity)
+            }
+        };
         auditor.record.user.clone_from(&identity.principal.name);
         auditor.record.credential = credential.id();
         Ok((credential, identity))
+    }
+
+    /// Authenticates the holder of a provider's ID token, or logs why it is refused.
+    async fn authenticate_foreign(
+        &self,
+        token: &ForeignToken,
+        source: IpAddr,
+    ) -> Result<(Credential, Identity), Status> {
+        let result = match token.verify(&self.context, source).await {
+            Ok(verified) => {
+                let credential = Credential::IdToken(Arc::new(verified));
+                let identity = self.authenticate(&credential).await;
+                identity.map(|identity| (credential, identity))
+            }
+            Err(error) if error.code == ErrorCode::Denied => Err(unauthenticated(&error)),
+            Err(error) => Err(from_error(&error)),
+        };
+        if let Err(status) = &result
+            && oidc::throttle(&self.context, source).is_ok()
+        {
+            tracing::warn!(%source, error = %to_error(status, "request"), "refused an ID token");
+        }
+        result
     }
 
     /// Authenticates an agent that the local state lacks, and reports it to the admin if a recovery has lost it.
@@ -303,6 +335,7 @@ impl Layer {
         requirement: &Requirement,
     ) -> Result<(Identity, Grant), Status> {
         let identity = credential.authenticate(state, self.context.env.now())?;
+        grant::check_issuance(&identity, requirement)?;
         let grant = grant::authorize(state, &identity.principal, requirement)?;
         Ok((identity, grant))
     }
@@ -424,6 +457,9 @@ fn denied(identity: &Identity, reason: &str) -> Status {
 fn check_role(rule: &Rule, caller: &Caller, identity: &Identity) -> Result<(), Status> {
     match (rule, identity.role) {
         (Rule::Member(_) | Rule::Certificate, None) => Err(denied(identity, "requires a certificate")),
+        (Rule::Certificate, Some(_)) if identity.is_external => {
+            Err(denied(identity, "the certificate of a session cannot be renewed"))
+        }
         (Rule::Member(role), Some(_)) => caller.require(&[*role]).map(drop),
         // This always fails, with the error that names the roles: the certificate of a node opens none of the users' methods.
         (Rule::User | Rule::Fixed(..) | Rule::ByRequest(_), Some(Role::Agent)) => {

@@ -4,8 +4,8 @@
 
 use bytes::Bytes;
 use gantry_auth::resource::{
-    BACKUPS, BINARIES, CLUSTER, IDENTITIES, IMAGES, IMAGES_CONTENT, JOIN_TOKENS, KEYS, METRICS, NODES, NODES_PROXY,
-    NOTIFICATIONS, REGISTRY_TOKENS, REPLICAS, SERVERS,
+    BACKUPS, BINARIES, CLUSTER, IDENTITIES, IDENTITY_PROVIDERS, IMAGES, IMAGES_CONTENT, JOIN_TOKENS, KEYS, METRICS,
+    NODES, NODES_PROXY, NOTIFICATIONS, REGISTRY_TOKENS, REPLICAS, SERVERS, SESSIONS,
 };
 use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE, WATCH};
 use gantry_auth::{Attributes, Scope};
@@ -100,6 +100,7 @@ pub fn method(path: &str) -> Option<Method> {
         ) => stream(Rule::Authenticated, Audit::Read),
         ("gantry.api.v1.Keys", _) => keys(name)?,
         ("gantry.api.v1.Notifications", _) => notifications(name)?,
+        ("gantry.api.v1.SignIn", _) => sign_in(name)?,
         ("gantry.api.v1.Summaries", _) => summary(name)?,
         ("gantry.api.v1.Cluster", _) => cluster(name)?,
         ("gantry.api.v1.Diagnostics", "Diagnose" | "GetFindings") => {
@@ -236,6 +237,20 @@ fn keys(name: &str) -> Option<Method> {
     })
 }
 
+fn sign_in(name: &str) -> Option<Method> {
+    let admin = |verb, resource, audit| unary(Rule::Fixed(verb, resource, Scope::Cluster), audit);
+    Some(match name {
+        "ListSignInOptions" | "StartSignIn" | "FinishSignIn" | "SignOut" => unary(Rule::Public, Audit::Read),
+        "CertifySession" => unary(Rule::User, Audit::Write),
+        "SetProvider" => admin(UPDATE, IDENTITY_PROVIDERS, Audit::Write),
+        "ListProviders" => admin(LIST, IDENTITY_PROVIDERS, Audit::Read),
+        "RemoveProvider" => admin(DELETE, IDENTITY_PROVIDERS, Audit::Write),
+        "ListSessions" => admin(LIST, SESSIONS, Audit::Read),
+        "RevokeSessions" => admin(DELETE, SESSIONS, Audit::Write),
+        _ => return None,
+    })
+}
+
 fn notifications(name: &str) -> Option<Method> {
     let (verb, audit) = match name {
         "AddChannel" => (CREATE, Audit::Write),
@@ -316,11 +331,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_method_has_an_entry_and_only_enrollment_is_public() {
+    fn every_method_has_an_entry_and_only_enrollment_and_sign_in_are_public() {
+        let public = [
+            "/gantry.api.v1.Enrollment/Enroll",
+            "/gantry.api.v1.SignIn/ListSignInOptions",
+            "/gantry.api.v1.SignIn/StartSignIn",
+            "/gantry.api.v1.SignIn/FinishSignIn",
+            "/gantry.api.v1.SignIn/SignOut",
+        ];
         for path in METHOD_PATHS {
             let entry = method(path).expect(path);
             let is_public = matches!(entry.rule, Rule::Public);
-            assert_eq!(is_public, *path == "/gantry.api.v1.Enrollment/Enroll", "{path}");
+            assert_eq!(is_public, public.contains(path), "{path}");
         }
     }
 

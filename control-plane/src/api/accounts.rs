@@ -27,7 +27,7 @@ impl Accounts for ServerAccounts {
             return Some(Account::new(Class::User, &holder));
         }
         let session = || console::session_token(&request.headers).map(Credential::Session);
-        let presented = Credential::of(caller.peer.as_ref(), &request.headers).ok();
+        let presented = Credential::without_waiting(context, caller.peer.as_ref(), &request.headers);
         let state = context.raft.shared_state();
         let identity = presented.or_else(session)?.authenticate(&state, context.env.now());
         Some(account_of(&state, &identity.ok()?.principal))

@@ -197,9 +197,16 @@ pub fn binding_name(request: &BindRoleRequest) -> String {
     let role = &request.role;
     match (request.users.first(), request.groups.first()) {
         _ if !request.name.is_empty() => request.name.clone(),
-        // Service accounts and system groups contain a colon, which a name cannot.
-        (Some(user), _) => format!("user-{}-{role}", user.replace(':', "-")),
-        (None, Some(group)) => format!("group-{}-{role}", group.replace(':', "-")),
+        (Some(user), _) => format!("user-{}-{role}", as_name(user)),
+        (None, Some(group)) => format!("group-{}-{role}", as_name(group)),
         (None, None) => role.clone(),
     }
+}
+
+/// Replaces what a name cannot contain, such as the colons of a service account and the `@` of an email address.
+fn as_name(subject: &str) -> String {
+    subject.replace(
+        |letter: char| !letter.is_ascii_alphanumeric() && !"_.".contains(letter),
+        "-",
+    )
 }

@@ -11,6 +11,7 @@ pub mod current_call;
 mod dialer;
 mod instruments;
 mod isolation;
+pub mod issuers;
 pub mod lookup;
 mod namespace_locks;
 mod peer_addresses;
@@ -45,6 +46,7 @@ use self::comparisons::Comparisons;
 pub use self::instruments::Instruments;
 pub(crate) use self::isolation::Cost;
 use self::isolation::Isolation;
+use self::issuers::Issuers;
 use self::namespace_locks::NamespaceLocks;
 pub use self::peer_addresses::PeerAddresses;
 pub use self::peer_builds::{Build, PeerBuilds};
@@ -115,6 +117,8 @@ pub struct Components {
     pub receivers: Receivers,
     /// The comparisons of the servers' states.
     pub comparisons: Comparisons,
+    /// The keys of the issuers of ID tokens.
+    pub issuers: Issuers,
     /// The state of this server's scheduled backups, if it has any.
     pub backup_schedule: ArcSwapOption<BackupScheduleReport>,
     /// The machine pools of this server's configuration.

@@ -28,7 +28,7 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 const SEARCH_BYTES_MAX: usize = 256;
 
 /// The resources that a binding in a namespace never grants, except for shared reads.
-const CLUSTER_SCOPED: [&str; 17] = [
+const CLUSTER_SCOPED: [&str; 19] = [
     resource::NODES,
     resource::NODES_PROXY,
     resource::IMAGES_CONTENT,
@@ -38,6 +38,8 @@ const CLUSTER_SCOPED: [&str; 17] = [
     resource::JOIN_TOKENS,
     resource::REGISTRY_TOKENS,
     resource::IDENTITIES,
+    resource::IDENTITY_PROVIDERS,
+    resource::SESSIONS,
     resource::USERS_TOKEN,
     resource::GROUPS,
     resource::CLUSTER_ROLES,

@@ -37,6 +37,7 @@ pub mod releases;
 mod room;
 pub mod services;
 pub mod settings;
+pub mod sign_in;
 pub mod suspension;
 pub mod tags;
 mod tls_renewal;

@@ -69,13 +69,14 @@ fn describe(context: &Context, request: &Request) -> AuditRecord {
 fn identify(context: &Context, request: &Request) -> Option<(String, String)> {
     let state = context.raft.state();
     let peer = request.extensions().get::<Caller>()?.peer.as_ref();
+    let now = context.env.now();
     let certificate = peer.map(|peer| (audit_name(&state, peer), peer.id.clone()));
-    if peer.is_some_and(|peer| peer.role != Role::User || certified(&state, peer.role, &peer.id).is_some()) {
+    if peer.is_some_and(|peer| peer.role != Role::User || certified(&state, peer.role, &peer.id, now).is_some()) {
         return certificate;
     }
     let principal = credential_holder(context, request.headers());
     match principal.as_deref().and_then(Holder::parse) {
-        Some(Holder::Identity(role, id)) => Some((certified(&state, role, id)?.name, id.to_string())),
+        Some(Holder::Identity(role, id)) => Some((certified(&state, role, id, now)?.name, id.to_string())),
         Some(Holder::Token(id)) => {
             let name = state.registry_token(id).map(|token| token.name.clone());
             let name = name.filter(|name| !name.is_empty()).unwrap_or_else(|| id.to_string());

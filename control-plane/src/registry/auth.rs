@@ -23,7 +23,7 @@ use gantry_auth::{Attributes, Authorizer, Scope, resource, verb};
 use gantry_leader::admission::policy::privileged_tags;
 use gantry_model::object::{RegistryAction, RegistryToken, Role, RootCertificate};
 use gantry_model::{ApiError, DurationMs, ImageReference, Timestamp, TokenId};
-use gantry_pki::RegistrySecret;
+use gantry_pki::{AccessSecret, RegistrySecret};
 use gantry_registry_server::{Access, Allowed, IssuedToken, Login, RegistryError};
 use gantry_rpc::Caller;
 use gantry_state::State;
@@ -70,26 +70,26 @@ impl<'a> Holder<'a> {
 
 /// Returns the access granted by the client certificate: full access for admins and servers, and for a user what its roles allow. An
 /// agent has none, because it fetches from other nodes, with a grant.
-pub(super) fn certified(state: &State, extensions: &Extensions) -> Option<Access> {
+pub(super) fn certified(state: &State, extensions: &Extensions, now: Timestamp) -> Option<Access> {
     let peer = extensions.get::<Caller>()?.peer.as_ref()?;
-    if !is_certified(state, peer.role, &peer.id) {
+    if !is_certified(state, peer.role, &peer.id, now) {
         return None;
     }
     match peer.role {
         Role::Admin | Role::Server => Some(Access::full(peer.object())),
         Role::Agent => Some(Access::of(peer.object(), [])),
-        Role::User => narrow_to_user(state, Access::full(peer.object()), &peer.id),
+        Role::User => narrow_to_user(state, Access::full(peer.object()), &peer.id, now),
     }
 }
 
 /// Returns whether the certificate with this role and id is still accepted.
-fn is_certified(state: &State, role: Role, id: &str) -> bool {
-    access::certified(state, role, id).is_some()
+fn is_certified(state: &State, role: Role, id: &str, now: Timestamp) -> bool {
+    access::certified(state, role, id, now).is_some()
 }
 
 /// Narrows access to what the user of an identity may do now. Returns `None` if the identity has no user.
-fn narrow_to_user(state: &State, mut granted: Access, identity: &str) -> Option<Access> {
-    let principal = access::certified(state, Role::User, identity)?;
+fn narrow_to_user(state: &State, mut granted: Access, identity: &str, now: Timestamp) -> Option<Access> {
+    let principal = access::certified(state, Role::User, identity, now)?;
     let authorizer = Authorizer::new(state.rbac());
     let may_push = authorizer.allows(&principal, &cluster_wide(verb::UPDATE, resource::IMAGES));
     let may_delete = authorizer.allows(&principal, &cluster_wide(verb::DELETE, resource::IMAGES));
@@ -125,8 +125,8 @@ fn narrow(state: &State, granted: Access, now: Timestamp) -> Option<Access> {
     let principal = granted.principal.clone();
     match Holder::parse(&principal)? {
         Holder::Token(id) => state.registry_token(id)?.is_valid(now).then_some(granted),
-        Holder::Identity(role, id) if !is_certified(state, role, id) => None,
-        Holder::Identity(Role::User, id) => narrow_to_user(state, granted, id),
+        Holder::Identity(role, id) if !is_certified(state, role, id, now) => None,
+        Holder::Identity(Role::User, id) => narrow_to_user(state, granted, id, now),
         Holder::Identity(Role::Admin | Role::Server | Role::Agent, _) => Some(granted),
     }
 }
@@ -137,7 +137,9 @@ pub(super) fn login(context: &Context, login: &Login) -> Result<Option<Access>, 
     let now = context.env.now();
     match login {
         // The password is the whole token, so the user name is irrelevant.
-        Login::Basic { password, .. } => Ok(registry_token_access(&state, password, now)),
+        Login::Basic { password, .. } => {
+            Ok(registry_token_access(&state, password, now).or_else(|| session_access(&state, password, now)))
+        }
         Login::Bearer(text) => {
             // A server that has no state yet lacks the key. It must report that, and not call a valid token invalid.
             context.cluster(&state)?;
@@ -154,6 +156,16 @@ fn registry_token_access(state: &State, password: &str, now: Timestamp) -> Optio
         return None;
     }
     Some(access(token))
+}
+
+/// Returns the access of a session's token, which is that of the session's certificates.
+fn session_access(state: &State, password: &str, now: Timestamp) -> Option<Access> {
+    let secret = AccessSecret::parse(password)?;
+    let session = state
+        .session(secret.id())
+        .filter(|session| secret.matches_digest(&session.secret_sha256))?;
+    let id = session.certificate_id();
+    narrow_to_user(state, Access::full(format!("{} {id}", Role::User)), &id, now)
 }
 
 /// Returns what remains of the access in a bearer token, if a server has signed it and it has not expired.

@@ -126,7 +126,7 @@ impl Backend for Registry {
     }
 
     fn certificate_access(&self, extensions: &Extensions) -> Option<Access> {
-        auth::certified(&self.context.raft.state(), extensions)
+        auth::certified(&self.context.raft.state(), extensions, self.context.env.now())
     }
 
     async fn login(&self, login: Login) -> Result<Option<Access>, RegistryError> {

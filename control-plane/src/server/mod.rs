@@ -26,6 +26,7 @@ use gantry_proto::api::keys_server::KeysServer;
 use gantry_proto::api::manifests_server::ManifestsServer;
 use gantry_proto::api::notifications_server::NotificationsServer;
 use gantry_proto::api::resources_server::ResourcesServer;
+use gantry_proto::api::sign_in_server::SignInServer;
 use gantry_proto::api::summaries_server::SummariesServer;
 use gantry_proto::api::upgrade_server::UpgradeServer;
 use gantry_proto::api::usage_server::UsageServer;
@@ -45,8 +46,8 @@ use crate::agents::reverse_tunnel::{ReverseTunnelService, ServerTunnels};
 use crate::api::accounts::ServerAccounts;
 use crate::api::grpc::{
     AccessService, BackupService, CapacityService, ClusterService, DiagnosticsService, EngineRelay, KeysService,
-    ManifestsService, NotificationsService, ResourcesService, SummariesService, UpgradeService, UsageService,
-    with_discovery,
+    ManifestsService, NotificationsService, ResourcesService, SignInService, SummariesService, UpgradeService,
+    UsageService, with_discovery,
 };
 use crate::api::metrics;
 use crate::context::{Components, Context, PeerAddresses, PeerBuilds};
@@ -162,6 +163,7 @@ async fn serve(config: ServerConfig, keys: Keyring, shutdown: &CancellationToken
             pending_tunnels: Default::default(),
             receivers: Default::default(),
             comparisons: Default::default(),
+            issuers: Default::default(),
             backup_schedule: Default::default(),
             machine_pools: config.machine_pools.clone(),
             clock_history: Default::default(),
@@ -326,6 +328,7 @@ fn routes(
         .add_service(ManifestsServer::new(manifests))
         .add_service(UpgradeServer::new(upgrade))
         .add_service(BackupsServer::new(BackupService(context.clone())))
+        .add_service(SignInServer::new(SignInService(context.clone())))
         .add_service(NotificationsServer::new(NotificationsService(context.clone())))
         .add_service(CapacityServer::new(CapacityService::new(
             context.clone(),

@@ -459,6 +459,13 @@ fn usage(table: &mut Table) {
 }
 
 fn administration(table: &mut Table) {
+    table.service = "gantry.api.v1.SignIn";
+    table.add_empty("ListSignInOptions StartSignIn FinishSignIn SignOut", ALL);
+    table.add_empty("CertifySession", AUTHENTICATED & !NODE);
+    table.add_empty(
+        "SetProvider ListProviders RemoveProvider ListSessions RevokeSessions",
+        CLUSTER_ADMINS,
+    );
     table.service = "gantry.api.v1.Notifications";
     table.add_empty("AddChannel ListChannels RemoveChannel TestChannel", CLUSTER_ADMINS);
     table.service = "gantry.api.v1.Backups";

@@ -43,6 +43,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         ".gantry.api.v1.AddChannelRequest",
         ".gantry.api.v1.AddChannelReply",
         ".gantry.api.v1.Secret",
+        ".gantry.api.v1.SetProviderRequest",
         ".gantry.internal.v1.CsiCredentials",
         ".gantry.internal.v1.RepositoryCredentials",
     ]);

@@ -18,6 +18,7 @@ use crate::leader_tasks::{
     WarmCache, allocate_addresses, back_up_volumes, collect_watches, expire_previous_lease, fan_out_changes, lead,
     publish_servers, pull_images, remove_volumes, renew_certificates, rotate_tunnel_keys,
 };
+use crate::operations::sign_in::recheck_sessions;
 use crate::recovery;
 use crate::registry::replicate_images;
 use crate::server::collectors::{collect_garbage, complete_deletions, complete_node_writes, sync_csi_objects};
@@ -174,6 +175,7 @@ fn start_term(context: &Arc<Context>, term: u64, mut warm_cache: WarmCache, awai
     handle.spawn(crate::api::kubernetes::poll_autoscalers(context.clone()));
     handle.spawn(crate::api::kubernetes::control_gateways(context.clone(), term));
     handle.spawn(crate::api::kubernetes::collect_aggregated(context.clone()));
+    handle.spawn(recheck_sessions(context.clone()));
     handle.spawn(expire_previous_lease(context.clone()));
     handle.spawn(allocate_addresses(context.clone()));
     handle.spawn(back_up_volumes(context.clone()));

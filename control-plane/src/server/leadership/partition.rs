@@ -117,6 +117,7 @@ impl Server {
             pending_tunnels: Default::default(),
             receivers: Default::default(),
             comparisons: Default::default(),
+            issuers: Default::default(),
             backup_schedule: Default::default(),
             machine_pools: Vec::new(),
             clock_history: Default::default(),

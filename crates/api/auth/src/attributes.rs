@@ -107,6 +107,10 @@ pub mod resource {
     pub const BACKUPS: &str = "backups";
     /// Notification channels, which receive the problems of all namespaces.
     pub const NOTIFICATIONS: &str = "notifications";
+    /// The providers at which people sign in. Writing one is equivalent to being any of its users.
+    pub const IDENTITY_PROVIDERS: &str = "identityproviders";
+    /// The sessions of those who have signed in.
+    pub const SESSIONS: &str = "sessions";
     /// Join tokens. Creating one is equivalent to full access.
     pub const JOIN_TOKENS: &str = "jointokens";
     /// Registry tokens.
@@ -153,6 +157,8 @@ pub mod resource {
         BINARIES,
         BACKUPS,
         NOTIFICATIONS,
+        IDENTITY_PROVIDERS,
+        SESSIONS,
         JOIN_TOKENS,
         REGISTRY_TOKENS,
         IDENTITIES,
@@ -179,9 +185,10 @@ const FULL_ACCESS: [&str; 8] = [
 ];
 
 /// The native resources on which a permission other than reading can.
-const FULL_ACCESS_IF_WRITTEN: [&str; 4] = [
+const FULL_ACCESS_IF_WRITTEN: [&str; 5] = [
     resource::CLUSTER,
     resource::GROUPS,
+    resource::IDENTITY_PROVIDERS,
     resource::SERVERS,
     Kind::Namespace.plural(),
 ];

@@ -35,6 +35,19 @@ impl Principal {
         }
     }
 
+    /// A caller for whom an outside issuer has vouched. The name and the groups have its prefix.
+    #[must_use]
+    pub fn external(name: &str, groups: &[String]) -> Self {
+        Self {
+            name: name.to_string(),
+            groups: groups
+                .iter()
+                .cloned()
+                .chain([GROUP_AUTHENTICATED.to_string()])
+                .collect(),
+        }
+    }
+
     /// The holder of an admin certificate, by the name given at enrolment.
     #[must_use]
     pub fn admin(name: &str) -> Self {

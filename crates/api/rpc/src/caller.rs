@@ -15,7 +15,7 @@ use crate::Revocations;
 use crate::ledger::Share;
 use crate::status::{self, Rejection};
 
-/// The only gRPC method that needs no certificate.
+/// The only gRPC method that needs no certificate on a listener without an access layer.
 const ENROLL_PATH: &str = "/gantry.api.v1.Enrollment/Enroll";
 
 /// The remote end of a connection; included in every request's extensions.

@@ -21,7 +21,7 @@ const GROUPS: [(&str, &str); 7] = [
     ),
     (
         "Access Commands",
-        "audit auth docker-context kubeconfig login logout role user",
+        "audit auth docker-context kubeconfig login logout role sso user",
     ),
     (
         "Container Commands",

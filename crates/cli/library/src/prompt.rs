@@ -80,6 +80,22 @@ pub fn read_token(file: Option<&Path>) -> Result<String, ApiError> {
     }
 }
 
+/// Returns the content of a file without its last line break, or nothing if there is no file.
+pub fn read_option_file(file: Option<&Path>, content: &str) -> Result<String, ApiError> {
+    let Some(path) = file else { return Ok(String::new()) };
+    let text = match path == Path::new("-") {
+        true => read_secret(content, false)?,
+        false => std::fs::read_to_string(path).map_err(|error| file_error("be read", path, &error))?,
+    };
+    match text.trim_end_matches(['\n', '\r']) {
+        "" => Err(ApiError::invalid(
+            path.display().to_string(),
+            format!("has no {content}"),
+        )),
+        text => Ok(text.to_string()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -45,6 +45,7 @@ impl Topic {
                 | Table::Node
                 | Table::Volume
                 | Table::Identity
+                | Table::SignIn
                 | Table::CsiAttachment
         );
         is_retained.then_some(Self::Table(table))

@@ -1,7 +1,7 @@
 //! State queries for providers and sessions.
 
 use gantry_model::sign_in::{Provider, Session};
-use gantry_model::{Timestamp, TokenId};
+use gantry_model::{Name, Timestamp, TokenId};
 
 use crate::{Key, SignInKey, SignInObject, State};
 
@@ -44,6 +44,12 @@ impl State {
             })
     }
 
+    /// The stored sessions of a provider.
+    pub fn sessions_at<'a>(&'a self, provider: &'a Name) -> impl Iterator<Item = &'a Session> {
+        self.sessions()
+            .filter(move |session| session.grant.as_ref().is_some_and(|grant| grant.provider == *provider))
+    }
+
     /// A session that gives access now.
     #[must_use]
     pub fn active_session(&self, id: TokenId, now: Timestamp) -> Option<&Session> {
@@ -55,7 +61,11 @@ impl State {
     /// their latest refresh tokens.
     #[must_use]
     pub fn has_session_ended(&self, session: &Session, now: Timestamp) -> bool {
-        now >= session.expires_at || session.recovered_at != self.recovery().map(|recovery| recovery.at)
+        let is_orphaned = session
+            .grant
+            .as_ref()
+            .is_some_and(|grant| self.provider(grant.provider.as_str()).is_none());
+        is_orphaned || now >= session.expires_at || session.recovered_at != self.recovery().map(|recovery| recovery.at)
     }
 
     /// The objects of the table, starting at a key.

@@ -12,6 +12,12 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 pub struct Bytes64(pub Vec<u8>);
 
 impl Bytes64 {
+    /// Returns the bytes of a secret that was stored from a text; empty if they are not UTF-8.
+    #[must_use]
+    pub fn text(&self) -> &str {
+        std::str::from_utf8(&self.0).unwrap_or_default()
+    }
+
     /// Returns whether there are no bytes.
     #[must_use]
     pub const fn is_empty(&self) -> bool {

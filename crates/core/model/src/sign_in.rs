@@ -12,6 +12,9 @@ use crate::{Bytes64, DurationMs, Name, Timestamp, TokenId};
 /// The names that no provider can have.
 pub const RESERVED_PREFIXES: [&str; 3] = ["system", "admin", "ci"];
 
+/// The highest `max_id_token_ttl`, and therefore how long the revocation of ID tokens is stored.
+pub const ID_TOKEN_TTL_MAX: DurationMs = DurationMs::secs(24 * 3600);
+
 /// Precedes the id of a session in the common name of its certificates.
 const CERTIFICATE_PREFIX: &str = "session-";
 
@@ -116,7 +119,36 @@ impl Provider {
     }
 }
 
+impl ProviderGrant {
+    /// Returns a grant that the provider has confirmed at this time. The next check leaves half of its validity for retries.
+    #[must_use]
+    pub fn confirmed(provider: &Provider, subject: &str, token: ProviderToken, at: Timestamp) -> Self {
+        Self {
+            provider: provider.name.clone(),
+            subject: subject.to_string(),
+            token,
+            confirmed_until: at.after(provider.recheck),
+            check_at: at.after(DurationMs(provider.recheck.0 / 2)),
+            failure: String::new(),
+        }
+    }
+}
+
 impl Session {
+    /// Returns when the leader must next confirm or delete it.
+    #[must_use]
+    pub fn due_at(&self) -> Timestamp {
+        self.grant
+            .as_ref()
+            .map_or(self.expires_at, |grant| grant.check_at.min(self.expires_at))
+    }
+
+    /// Returns why the last attempt to confirm it has failed; empty if none has.
+    #[must_use]
+    pub fn failure(&self) -> &str {
+        self.grant.as_ref().map_or("", |grant| grant.failure.as_str())
+    }
+
     /// Returns until when it gives access, unless it is confirmed again.
     #[must_use]
     pub fn active_until(&self) -> Timestamp {

@@ -35,6 +35,7 @@ pub mod registry;
 pub mod role;
 pub mod route;
 pub mod service;
+pub mod sso;
 pub mod stack;
 pub mod system;
 pub mod user;
@@ -68,6 +69,9 @@ pub enum Command {
     /// Manage nodes
     #[command(subcommand)]
     Node(node::Command),
+    /// Manage sign-in with OpenID Connect providers
+    #[command(subcommand)]
+    Sso(sso::Command),
     /// Manage users and their tokens
     #[command(subcommand)]
     User(user::Command),
@@ -254,6 +258,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
         Command::Doctor(args) => doctor::run(global, &args).await,
         Command::Advise(args) => advise::run(global, &args).await,
         Command::Node(command) => node::run(global, command).await,
+        Command::Sso(command) => sso::run(global, command).await,
         Command::Notify(command) => notify::run(global, command).await,
         Command::User(command) => user::run(global, command).await,
         Command::Config(command) => data::run(global, DataKind::Config, &command).await,

@@ -1,9 +1,9 @@
 //! `gantry notify`: manages the channels on which the cluster reports its problems.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
-use gantry_client::{Client, file_error, reply_of};
+use gantry_client::{Client, reply_of};
 use gantry_env::{Env, System};
 use gantry_model::{ApiError, DurationMs, Timestamp};
 use gantry_proto::api::notifications_client::NotificationsClient;
@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::output::{self, Format, Table, age};
-use crate::prompt::read_secret;
+use crate::prompt::{read_option_file, read_secret};
 use crate::workflows::batch;
 
 #[derive(Debug, Subcommand)]
@@ -141,32 +141,16 @@ fn add_request(args: &AddArgs) -> Result<AddChannelRequest, ApiError> {
             "-" => read_secret("URL", false)?,
             url => url.to_string(),
         },
-        password: read(args.password_file.as_deref(), "password")?,
-        token: read(args.token_file.as_deref(), "token")?,
-        signing_secret: read(args.signing_secret_file.as_deref(), "signing secret")?,
-        ca_pem: read(args.ca_file.as_deref(), "CA certificate")?,
+        password: read_option_file(args.password_file.as_deref(), "password")?,
+        token: read_option_file(args.token_file.as_deref(), "token")?,
+        signing_secret: read_option_file(args.signing_secret_file.as_deref(), "signing secret")?,
+        ca_pem: read_option_file(args.ca_file.as_deref(), "CA certificate")?,
         sender: args.from.clone().unwrap_or_default(),
         recipients: args.to.clone(),
         plaintext: args.no_tls,
         delay_ms: args.delay.map(|delay| delay.0),
         interval_ms: args.interval.map(|interval| interval.0),
     })
-}
-
-/// Returns the content of a file without its last line break, or nothing if there is no file.
-fn read(file: Option<&Path>, content: &str) -> Result<String, ApiError> {
-    let Some(path) = file else { return Ok(String::new()) };
-    let text = match path == Path::new("-") {
-        true => read_secret(content, false)?,
-        false => std::fs::read_to_string(path).map_err(|error| file_error("be read", path, &error))?,
-    };
-    match text.trim_end_matches(['\n', '\r']) {
-        "" => Err(ApiError::invalid(
-            path.display().to_string(),
-            format!("has no {content}"),
-        )),
-        text => Ok(text.to_string()),
-    }
 }
 
 fn show_added(global: &Global, name: &str, secret: &str) -> Outcome {

@@ -543,7 +543,29 @@ pub fn objects() -> Vec<Object> {
         "interval": 30_000, "is_forced": true, "taken_at": AT,
         "replaced": [{ "volume": "shop_data", "lineage": lineage }],
     })))));
+    objects.extend(sign_in());
     objects
+}
+
+fn sign_in() -> [Object; 3] {
+    let provider = json!({ "Provider": {
+        "name": "corp", "issuer": { "url": "https://id.example.com", "ca_pem": "PEM" }, "client_id": "gantry", "client_secret": "cHc=",
+        "username_claim": "email", "groups_claim": "groups", "scopes": ["openid"], "recheck": 300_000, "session_ttl": 900_000,
+        "max_id_token_ttl": 600_000, "revoked_at": { "corp:bob": AT },
+    }});
+    let session = |id: u64, token: Value| {
+        json!({ "Session": {
+            "id": TokenId(id), "secret_sha256": "5f1c", "user": "corp:ann", "groups": ["corp:dev"], "created_at": AT,
+            "expires_at": AT, "recovered_at": AT,
+            "grant": { "provider": "corp", "subject": "1", "token": token, "confirmed_until": AT, "check_at": AT, "failure": "timed out" },
+        }})
+    };
+    let objects = [
+        provider,
+        session(1, json!({ "refresh": "cHc=" })),
+        session(2, json!({ "access": "cHc=" })),
+    ];
+    objects.map(|fields| Object::SignIn(Box::new(record(fields))))
 }
 
 /// Returns the operations other than `Put`. Those that are repeated are delta-encoded.

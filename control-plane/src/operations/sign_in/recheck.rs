@@ -1,0 +1,210 @@
+//! The leader's task that has sessions confirmed by their providers, and deletes those that have ended.
+//!
+//! **Invariant:** access needs a recent confirmation, so no failure of this task can prolong it.
+//!
+//! # Example
+//!
+//! ann signs in at 9:00, and the provider's `recheck` is 5 minutes. At 9:02:30 the leader redeems her refresh token.
+//!
+//! - The provider answers: her groups and the new refresh token are stored, and she has access until 9:07:30.
+//! - It refuses the token, because she was disabled: the session is deleted.
+//! - It is unreachable: the leader tries every minute. From 9:05 she has no access, until an attempt succeeds.
+//!
+//! Using a refresh token twice revokes its successor. The leader therefore postpones the next attempt in Raft before it asks, and stores
+//! the answer even if it has been deposed by then.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use gantry_auth::{Principal, verb};
+use gantry_leader::admission::{Decision, unchanged};
+use gantry_model::audit::AuditRecord;
+use gantry_model::sign_in::{Provider, ProviderGrant, ProviderToken, Session};
+use gantry_model::{Bytes64, DurationMs, Name, Timestamp};
+use gantry_raft::Topic;
+use gantry_rpc::task;
+use gantry_state::{Op, State, Table, Transaction};
+use hyper::StatusCode;
+use tokio::task::JoinHandle;
+
+use super::sessions;
+use crate::context::Context;
+use crate::context::watch_engine::Follower;
+use crate::oidc::{Client, OidcError, Person, Tokens};
+
+/// Minimum time between two passes, each of which visits every session.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// The concurrent requests to one provider.
+const BATCH_MAX: usize = 32;
+
+/// The longest time between two attempts. It exceeds the timeouts of an attempt's requests.
+const RETRY_MAX: DurationMs = DurationMs::secs(60);
+
+/// How often an answer is proposed. Each attempt waits for an election by itself.
+const STORE_ATTEMPTS: usize = 5;
+
+/// Runs for one term.
+pub async fn recheck_sessions(context: Arc<Context>) {
+    let mut follower = Follower::new(&context, &[Topic::Table(Table::SignIn)]);
+    // One task per provider, so that one that hangs does not delay the others.
+    let mut batches: BTreeMap<Name, JoinHandle<()>> = BTreeMap::new();
+    loop {
+        if let Err(error) = context
+            .commit_step(|state| delete_ended(state, context.env.now()))
+            .await
+        {
+            tracing::warn!(%error, "failed to delete expired sessions; retrying");
+        }
+        let next_at = start_batches(&context, &follower.state().await, &mut batches);
+        tokio::time::sleep(PAUSE).await;
+        let wait = next_at.map_or(Duration::MAX, |at| at.since(context.env.now()).to_std());
+        if let Ok(Err(_)) = tokio::time::timeout(wait, follower.changed()).await {
+            return;
+        }
+    }
+}
+
+fn delete_ended(state: &State, now: Timestamp) -> Transaction {
+    let ended = state.sessions().filter(|session| state.has_session_ended(session, now));
+    Transaction::new(now, ended.map(sessions::deletion).collect())
+}
+
+/// Starts a batch for each provider that needs one. Returns when a session is next due.
+fn start_batches(
+    context: &Arc<Context>,
+    state: &State,
+    batches: &mut BTreeMap<Name, JoinHandle<()>>,
+) -> Option<Timestamp> {
+    let now = context.env.now();
+    batches.retain(|_, batch| !batch.is_finished());
+    for provider in state.providers() {
+        if state.sessions_at(&provider.name).any(|session| session.due_at() <= now) {
+            batches
+                .entry(provider.name.clone())
+                .or_insert_with(|| task::spawn(run_batch(context.clone(), provider.clone())));
+        }
+    }
+    state.sessions().map(Session::due_at).min()
+}
+
+async fn run_batch(context: Arc<Context>, provider: Provider) {
+    let mut claimed = Vec::new();
+    let claiming = context.commit_unchecked(|state| {
+        let (sessions, transaction) = claim(state, &provider, context.env.now());
+        claimed = sessions;
+        Ok(Decision::from(transaction))
+    });
+    if let Err(error) = claiming.await {
+        tracing::warn!(%error, "failed to start the confirmation of sessions; retrying");
+        return;
+    }
+    let mut checks = Vec::new();
+    for session in claimed {
+        checks.push(recheck(&context, &provider, session));
+    }
+    futures::future::join_all(checks).await;
+}
+
+/// Selects the sessions that have been due for longest, and postpones their next attempt.
+fn claim(state: &State, provider: &Provider, now: Timestamp) -> (Vec<Session>, Transaction) {
+    let mut transaction = Transaction::new(now, Vec::new());
+    // The tokens of a replacement must not be sent to the former issuer.
+    if state.provider(provider.name.as_str()) != Some(provider) {
+        return (Vec::new(), transaction);
+    }
+    let mut due: Vec<&Session> = state.sessions_at(&provider.name).collect();
+    due.retain(|session| session.due_at() <= now && !state.has_session_ended(session, now));
+    due.sort_by_key(|session| session.due_at());
+    let mut claimed: Vec<Session> = due.into_iter().take(BATCH_MAX).cloned().collect();
+    for session in &mut claimed {
+        if let Some(grant) = &mut session.grant {
+            grant.check_at = now.after(DurationMs(provider.recheck.0 / 4).min(RETRY_MAX));
+        }
+        transaction.require.push(unchanged(state, sessions::key(session.id)));
+        transaction.ops.push(Op::put(session.clone()));
+    }
+    (claimed, transaction)
+}
+
+/// Asks the provider about one session, and stores the answer.
+async fn recheck(context: &Context, provider: &Provider, claimed: Session) {
+    let mut session = claimed.clone();
+    let Some(grant) = &mut session.grant else { return };
+    let asked_at = context.env.now();
+    let ops = match ask(context, provider, &claimed.user, grant).await {
+        Ok(person) => {
+            *grant = ProviderGrant::confirmed(provider, &person.subject, grant.token.clone(), asked_at);
+            session.groups = person.groups;
+            vec![Op::put(session)]
+        }
+        Err(error) if is_final(&error) => {
+            tracing::info!(user = claimed.user, session = %claimed.id, %error, "ended a session");
+            let record = AuditRecord {
+                user: Principal::task("sign-in").name,
+                name: format!("{} ({})", claimed.id, claimed.user),
+                ..sessions::audit_record(context, verb::DELETE, "")
+            };
+            vec![sessions::deletion(&claimed), Op::Audit(Box::new(record.bounded()))]
+        }
+        Err(error) => {
+            grant.failure = error.to_string();
+            if session == claimed {
+                return;
+            }
+            tracing::warn!(user = claimed.user, session = %claimed.id, %error, "failed to confirm a session; retrying");
+            vec![Op::put(session)]
+        }
+    };
+    for _ in 0..STORE_ATTEMPTS {
+        let storing = context.commit_unchecked(|state| Ok(unless_superseded(state, &claimed, &ops, context.env.now())));
+        match storing.await {
+            Ok(_) => return,
+            Err(error) => tracing::warn!(session = %claimed.id, %error, "failed to store the answer of a provider"),
+        }
+    }
+}
+
+/// Writes nothing if the session has been revoked or claimed again, which a late answer must not undo.
+fn unless_superseded(state: &State, claimed: &Session, ops: &[Op], now: Timestamp) -> Decision {
+    let mut transaction = Transaction::new(now, Vec::new());
+    if state.session(claimed.id) == Some(claimed) {
+        transaction.ops.extend_from_slice(ops);
+    }
+    transaction
+        .requiring(unchanged(state, sessions::key(claimed.id)))
+        .into()
+}
+
+/// Returns what the provider now reports about `user`. A new refresh token is put into `grant` even if a later step fails.
+async fn ask(
+    context: &Context,
+    provider: &Provider,
+    user: &str,
+    grant: &mut ProviderGrant,
+) -> Result<Person, OidcError> {
+    let client = Client::open(context, provider).await?;
+    let tokens = match &grant.token {
+        ProviderToken::Refresh(token) => client.refresh(token.text()).await?,
+        ProviderToken::Access(token) => Tokens {
+            access: token.text().to_string(),
+            ..Tokens::default()
+        },
+    };
+    if let Some(rotated) = &tokens.refresh {
+        grant.token = ProviderToken::Refresh(Bytes64(rotated.clone().into_bytes()));
+    }
+    let person = client.person(&tokens).await?;
+    if person.subject != grant.subject || person.user != user {
+        return Err(OidcError::Mismatch("reported user"));
+    }
+    Ok(person)
+}
+
+/// Returns whether the provider has withdrawn the grant, so that no later attempt can succeed.
+fn is_final(error: &OidcError) -> bool {
+    matches!(error.code(), Some("invalid_grant" | "invalid_token" | "access_denied"))
+        || matches!(error, OidcError::Mismatch(_) | OidcError::UnverifiedEmail)
+        || matches!(error, OidcError::Status { status, .. } if *status == StatusCode::UNAUTHORIZED)
+}

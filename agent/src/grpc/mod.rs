@@ -37,9 +37,9 @@ use gantry_proto::internal::node_agent_server::NodeAgent;
 use gantry_proto::internal::{
     BackUpVolumeReply, BackUpVolumeRequest, CancelBackupRequest, CheckBackupsRequest, CheckIsolationReply,
     DescribeMoveReply, DescribeMoveRequest, FetchManifestRequest, FreezeVolumesRequest, GetBlobRequest, HashBlobReply,
-    MakeDeltaReply, MakeDeltaRequest, PeakUsage, PeakUsageRequest, PinImageRequest, PrepareRestoreRequest,
-    PullVolumeRequest, PutManifestRequest, RenameVolumeRequest, RetainBlobRequest, SnapshotList, UploadPiece,
-    UploadReply, UploadRequest, UsageQuery, UsageSums, VolumeRepository,
+    ListTagsReply, MakeDeltaReply, MakeDeltaRequest, PeakUsage, PeakUsageRequest, PinImageRequest,
+    PrepareRestoreRequest, PullVolumeRequest, PutManifestRequest, RenameVolumeRequest, ResolveTagReply,
+    RetainBlobRequest, SnapshotList, UploadPiece, UploadReply, UploadRequest, UsageQuery, UsageSums, VolumeRepository,
 };
 use gantry_rpc::require;
 use gantry_rpc::status::{from_error, to_error};
@@ -356,6 +356,16 @@ impl NodeAgent for NodeService {
     async fn fetch_manifest(&self, request: Request<FetchManifestRequest>) -> Result<Response<Chunk>, Status> {
         authorize(&request, &[Role::Server])?;
         respond(self.registries.fetch_manifest(request.get_ref()).await)
+    }
+
+    async fn resolve_tag(&self, request: Request<FetchManifestRequest>) -> Result<Response<ResolveTagReply>, Status> {
+        authorize(&request, &[Role::Server])?;
+        respond(self.registries.resolve_tag(request.get_ref()).await)
+    }
+
+    async fn list_tags(&self, request: Request<FetchManifestRequest>) -> Result<Response<ListTagsReply>, Status> {
+        authorize(&request, &[Role::Server])?;
+        respond(self.registries.list_tags(request.get_ref()).await)
     }
 
     async fn get_blob(&self, request: Request<GetBlobRequest>) -> Result<Response<Self::GetBlobStream>, Status> {

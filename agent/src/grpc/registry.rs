@@ -14,7 +14,7 @@ use gantry_model::build::RegistryAuth;
 use gantry_model::{ApiError, Digest, DurationMs, ImageReference};
 use gantry_proto::Convert;
 use gantry_proto::api::{self, ImportImageReply, PullImageRequest, PushImageRequest, TransferProgress};
-use gantry_proto::internal::FetchManifestRequest;
+use gantry_proto::internal::{FetchManifestRequest, ListTagsReply, ResolveTagReply};
 use gantry_registry_client::{
     Client, Keychain, Options, Phase, Platforms, Progress, PullRequest, PushRequest, Reuse, Step,
 };
@@ -115,6 +115,27 @@ impl Registries {
             .fetch_manifest(&transfer.reference, &transfer.keychain)
             .await?;
         Ok(api::Chunk { data: manifest.bytes })
+    }
+
+    /// Returns the digest that a registry has for a tag.
+    pub(crate) async fn resolve_tag(&self, request: &FetchManifestRequest) -> Result<ResolveTagReply, ApiError> {
+        let registries = self.for_namespace(&request.namespace);
+        let transfer = registries.transfer(&request.reference, &request.registry_auth, false)?;
+        let digest = transfer
+            .client
+            .tagged_digest(&transfer.reference, &transfer.keychain)
+            .await?;
+        Ok(ResolveTagReply {
+            digest: digest.to_string(),
+        })
+    }
+
+    /// Lists the tags of a repository.
+    pub(crate) async fn list_tags(&self, request: &FetchManifestRequest) -> Result<ListTagsReply, ApiError> {
+        let registries = self.for_namespace(&request.namespace);
+        let transfer = registries.transfer(&request.reference, &request.registry_auth, false)?;
+        let tags = transfer.client.tags(&transfer.reference, &transfer.keychain).await?;
+        Ok(ListTagsReply { tags })
     }
 
     /// Describes the manifest that a reference has in its registry.

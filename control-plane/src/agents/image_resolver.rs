@@ -66,7 +66,7 @@ pub(crate) async fn resolve(
         let manifest = match resolver {
             Some(node) => fetch_through(context, node, pull, &reference).await?,
             None => {
-                let client = Client::new(settings()?, context.dialer_for(&pull.namespace), context.env.clone());
+                let client = client_of(context, pull)?;
                 fetch(&client, credentials(pull), &reference).await?
             }
         };
@@ -89,6 +89,58 @@ pub(crate) async fn resolve(
         reference = reference.with_digest(member);
     }
     Err(invalid("indexes are nested too deeply".to_string()))
+}
+
+/// Returns the digest that the registry has for the tag of a pull, without fetching its manifest. It is asked as in [`resolve`].
+pub(crate) async fn tagged_digest(context: &Context, pull: &Pull, resolver: Option<&Node>) -> Result<Digest, ApiError> {
+    let Some(node) = resolver else {
+        let client = client_of(context, pull)?;
+        let keychain = Keychain::new(credentials(pull));
+        return Ok(client.tagged_digest(&pull.reference, &keychain).await?);
+    };
+    let object = format!("node {}", node.name);
+    let response = agent(context, node).resolve_tag(tag_request(pull)).await;
+    let digest = response
+        .map_err(|status| to_error(&status, &object))?
+        .into_inner()
+        .digest;
+    digest
+        .parse()
+        .map_err(|_| ApiError::unavailable(object, "has reported an invalid digest"))
+}
+
+/// Lists the tags in the repository of a pull. The registry is asked as in [`resolve`].
+pub(crate) async fn list_tags(
+    context: &Context,
+    pull: &Pull,
+    resolver: Option<&Node>,
+) -> Result<Vec<String>, ApiError> {
+    let Some(node) = resolver else {
+        let client = client_of(context, pull)?;
+        let keychain = Keychain::new(credentials(pull));
+        return Ok(client.tags(&pull.reference, &keychain).await?);
+    };
+    let response = agent(context, node).list_tags(tag_request(pull)).await;
+    Ok(response
+        .map_err(|status| to_error(&status, &format!("node {}", node.name)))?
+        .into_inner()
+        .tags)
+}
+
+fn client_of(context: &Context, pull: &Pull) -> Result<Client, ApiError> {
+    Ok(Client::new(
+        settings()?,
+        context.dialer_for(&pull.namespace),
+        context.env.clone(),
+    ))
+}
+
+fn tag_request(pull: &Pull) -> FetchManifestRequest {
+    FetchManifestRequest {
+        reference: pull.reference.to_string(),
+        registry_auth: credentials(pull).to_proto(),
+        namespace: pull.namespace.to_string(),
+    }
 }
 
 /// Checks that the registry of a tag has the image that a node has reported for it.

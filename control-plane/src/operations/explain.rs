@@ -17,7 +17,7 @@ use gantry_reconcile::{Target, WatchStatus, converged, demand_of_new_slot, remai
 use gantry_scheduler::{Headroom, NodeRemovalImpact, Request, SchedulerCache};
 use gantry_state::{Key, State};
 
-use super::{conditions, machines, members, room};
+use super::{conditions, follow, machines, members, room};
 use crate::context::confidential::public_replica;
 use crate::context::lookup::{self, qualify};
 use crate::context::{Context, Cost};
@@ -102,6 +102,7 @@ fn explain_in(context: &Context, state: &State, request: &ExplainRequest) -> Res
         let rules = EndpointStatus::of_rules(&mut Overlaps::of(state), service.into()).into_iter();
         reasons.extend(rules.filter_map(|rule| Some(format!("ingress: {}", rule.problem?))));
         reasons.extend(certificate::describe(&service.certificates, context.env.now()));
+        reasons.extend(follow::describe(context, service));
     }
     match room::describe(state, target, context.env.now()) {
         Some(room::Room::Expected(reason)) => {

@@ -22,6 +22,7 @@ mod editors;
 pub mod events;
 pub mod exec;
 pub mod explain;
+mod follow;
 pub mod image_removal;
 pub mod image_transfer;
 pub mod lists;

@@ -2,6 +2,7 @@
 
 mod clocks;
 mod collectors;
+mod follow;
 mod leadership;
 mod machines;
 mod memory;

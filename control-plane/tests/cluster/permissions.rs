@@ -580,7 +580,8 @@ fn nodes(table: &mut Table) {
         AUTHENTICATED & !NODE,
     );
     table.service = "gantry.internal.v1.NodeAgent";
-    let methods = "Logs Exec PortForward GetBlob ImportImage ExportImage RemoveImage BeginUpload WriteUpload UploadStatus CancelUpload \
+    let methods = "ResolveTag ListTags \
+        Logs Exec PortForward GetBlob ImportImage ExportImage RemoveImage BeginUpload WriteUpload UploadStatus CancelUpload \
         RetainBlob PutManifest PinImage UnpinImage Diagnose CheckIsolation SumUsage GetCurrentUsage DescribeMove PullVolume FreezeVolumes \
         BackUpVolume CheckBackups CancelBackup RenameVolume ListSnapshots PrepareRestore FetchManifest HashBlob MakeDelta GetPeakUsage";
     table.add_empty(methods, NONE);

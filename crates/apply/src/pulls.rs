@@ -159,7 +159,7 @@ pub async fn name_secrets(
 /// Returns the registries that the cluster may ask for the images of a service.
 pub fn registries_to_pull_from(spec: &ServiceSpec, cluster_images: &ClusterImages) -> BTreeSet<String> {
     let may_pull = |image: &&String| match spec.image_pull.images.get(*image).map(|options| options.policy) {
-        None | Some(PullPolicy::Missing) => !cluster_images.has(image),
+        None | Some(PullPolicy::Missing) => spec.image_pull.follow.is_some() || !cluster_images.has(image),
         Some(PullPolicy::Always | PullPolicy::Every(_)) => true,
         Some(PullPolicy::Never | PullPolicy::Build) => false,
     };

@@ -23,6 +23,7 @@ mod end_to_end;
 mod failover;
 mod faults;
 mod firewalls;
+mod follow;
 mod frontends;
 mod gallery;
 mod history;

@@ -8,7 +8,7 @@ mod report_limiter;
 mod send_limiter;
 mod warmup;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -18,7 +18,8 @@ use gantry_leader::dispatch::{Acknowledgements, Subscriptions};
 use gantry_leader::tasks::machines;
 use gantry_leader::{Leases, MetricSample, Session};
 use gantry_model::id_map::IdMap;
-use gantry_model::{ApiError, DurationMs, NodeId};
+use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
+use gantry_model::{ApiError, DurationMs, NodeId, ServiceId, Timestamp};
 use gantry_rpc::{reverse_tunnel, task};
 use gantry_state::{Change, Object, Op, State};
 use tokio::sync::{Notify, mpsc, watch};
@@ -82,6 +83,7 @@ pub struct TermHandle {
     pub unreachable: ArcSwap<Vec<String>>,
     /// The explanations of the machine pools.
     pub machines: ArcSwap<machines::Report>,
+    image_checks: Mutex<BTreeMap<ServiceId, (Timestamp, String)>>,
     leases: Mutex<Leases>,
     node_clocks: Mutex<NodeClocks>,
     sources: Mutex<IdMap<NodeId, IpAddr>>,
@@ -203,6 +205,7 @@ impl TermHandle {
             servers: watch::Sender::new(Vec::new()),
             unreachable: ArcSwap::default(),
             machines: ArcSwap::default(),
+            image_checks: Mutex::default(),
             leases: Mutex::default(),
             node_clocks: Mutex::default(),
             sources: Mutex::default(),
@@ -212,6 +215,17 @@ impl TermHandle {
             revision: watch::Sender::new(0),
         };
         (handle, receiver)
+    }
+
+    /// Locks the time and result of the last check of each service that follows its image.
+    pub fn image_checks(&self) -> MutexGuard<'_, BTreeMap<ServiceId, (Timestamp, String)>> {
+        self.image_checks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces a service's entry of [`Self::image_checks`].
+    pub fn record_image_check(&self, service: ServiceId, at: Timestamp, result: &str) {
+        self.image_checks()
+            .insert(service, (at, truncate(result, MESSAGE_BYTES_MAX).to_string()));
     }
 
     /// Locks the wall clocks that the nodes have reported. Never hold the guard across an await.

@@ -19,7 +19,7 @@ impl Message<'_> {
 
     /// Returns whether any of its problems lasts.
     pub fn is_firing(&self) -> bool {
-        self.notification.alerts.iter().any(|alert| alert.resolved_at.is_none())
+        self.notification.alerts.iter().any(Alert::is_firing)
     }
 
     /// Returns one line that names the first problem.
@@ -57,9 +57,14 @@ impl Message<'_> {
     pub fn json(&self) -> Value {
         let alerts = &self.notification.alerts;
         let describe = |alert: &Alert| {
+            let status = match alert.resolved_at {
+                Some(_) => "resolved",
+                None if alert.is_firing() => "firing",
+                None => "info",
+            };
             json!({
                 "kind": alert.kind,
-                "status": if alert.resolved_at.is_some() { "resolved" } else { "firing" },
+                "status": status,
                 "object": alert.object,
                 "reason": alert.reason,
                 "remedy": alert.remedy,
@@ -70,6 +75,7 @@ impl Message<'_> {
         let event = match (alerts.is_empty(), self.is_firing()) {
             (true, _) => "test",
             (false, true) => "alerts.firing",
+            (false, false) if alerts.iter().all(|alert| alert.resolved_at.is_none()) => "alerts.info",
             (false, false) => "alerts.resolved",
         };
         json!({
@@ -98,6 +104,7 @@ fn headline(alert: &Alert) -> String {
         AlertKind::ServiceFailed => "failed",
         AlertKind::BackupFailed => "backup failed",
         AlertKind::BackupOverdue => "backup overdue",
+        AlertKind::ImageUpdated => "new image",
     };
     let prefix = if alert.resolved_at.is_some() { "Resolved: " } else { "" };
     format!("{prefix}{}: {label}", alert.object)

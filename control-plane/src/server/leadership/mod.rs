@@ -22,6 +22,7 @@ use crate::operations::sign_in::recheck_sessions;
 use crate::recovery;
 use crate::registry::replicate_images;
 use crate::server::collectors::{collect_garbage, complete_deletions, complete_node_writes, sync_csi_objects};
+use crate::server::follow::follow_images;
 use crate::server::machines::scale_machine_pools;
 
 /// Maximum time that sessions survive without a quorum. Another leader has usually been elected by then.
@@ -166,6 +167,7 @@ fn start_term(context: &Arc<Context>, term: u64, mut warm_cache: WarmCache, awai
         lead(own_context, own_handle, reports, warm_cache).await;
     });
     handle.spawn(pull_images(context.clone()));
+    handle.spawn(follow_images(context.clone(), handle.clone()));
     handle.spawn(renew_certificates(context.clone(), handle.clone()));
     handle.spawn(collect_garbage(context.clone()));
     handle.spawn(sync_csi_objects(context.clone()));

@@ -95,11 +95,12 @@ fn failure(state: &State, service: &Service, status: &ServiceStatus) -> Option<(
     }
 }
 
-/// Returns the failure that an event reports. Its condition may be gone before it is observed: a job is deleted after its TTL, and a
+/// Returns the failure or update that an event reports. Its condition may be gone before it is observed: a job is deleted after its TTL, and a
 /// client rolls back at once.
 pub fn alert_of(state: &State, event: &Event) -> Option<Alert> {
     let (kind, reason) = match event.kind {
         EventKind::JobFailed => (AlertKind::JobFailed, format!("the job failed: {}", event.message)),
+        EventKind::ImageUpdated => (AlertKind::ImageUpdated, event.message.clone()),
         EventKind::RolloutPaused | EventKind::RollbackStarted if event.actor.is_empty() => {
             (AlertKind::RolloutFailed, event.message.clone())
         }

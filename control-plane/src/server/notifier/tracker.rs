@@ -87,7 +87,7 @@ impl Tracker {
     pub fn update(&mut self, delivery: &mut Delivery, delay: DurationMs, observation: &Observation, clocks: Clocks) {
         let now = clocks.monotonic;
         let present = present(delivery, observation);
-        let open = delivery.alerts.iter().filter(|alert| alert.resolved_at.is_none());
+        let open = delivery.alerts.iter().filter(|alert| alert.is_firing());
         let mut lasting: Vec<AlertKey> = present.keys().cloned().collect();
         for alert in open {
             // An earlier leader may have stored it.
@@ -101,7 +101,7 @@ impl Tracker {
         }
         self.note_presence(lasting, delay, now);
 
-        for alert in &mut delivery.alerts {
+        for alert in delivery.alerts.iter_mut().filter(|alert| alert.is_firing()) {
             let episode = self.episodes.get(&key(alert));
             if let Some(episode) = episode.filter(|episode| episode.has_ended(delay, now)) {
                 let ended_at = Timestamp(clocks.wall.0.saturating_sub(episode.absence(now).0));
@@ -161,7 +161,7 @@ impl Tracker {
         alerts.sort_by_key(|alert| (alert.resolved_at.is_some(), alert.kind));
         delivery.alerts.retain_mut(|alert| {
             alert.is_reported = true;
-            alert.resolved_at.is_none()
+            alert.is_firing()
         });
         delivery.outbox = Some(Notification {
             id,
@@ -220,7 +220,7 @@ fn is_same(first: &Alert, other: &Alert) -> bool {
 
 fn raise(alerts: &mut Vec<Alert>, alert: Alert) {
     // A crash loop, for example, also exceeds the progress deadline in the end.
-    let explains = |stored: &Alert| stored.object == alert.object && stored.resolved_at.is_none();
+    let explains = |stored: &Alert| stored.object == alert.object && stored.is_firing();
     let is_explained = alert.kind == AlertKind::ServiceFailed && alerts.iter().any(explains);
     match alerts.iter_mut().find(|stored| is_same(stored, &alert)) {
         // Its resolution is in no message yet, so the receiver need not learn of it.
@@ -228,6 +228,7 @@ fn raise(alerts: &mut Vec<Alert>, alert: Alert) {
             stored.resolved_at = None;
             stored.since = alert.since;
         }
+        Some(stored) if alert.kind == AlertKind::ImageUpdated => *stored = alert,
         None if !is_explained => alerts.push(alert),
         Some(_) | None => {}
     }

@@ -26,6 +26,7 @@ pub mod catalog;
 pub mod clocks;
 mod controller;
 pub mod dispatch;
+pub mod follow;
 pub mod image_access;
 mod moves;
 mod nodes;

@@ -58,6 +58,7 @@ pub fn rollback_to(state: &State, service: &Service, to: &RevisionRecord, now: T
         ..service.clone()
     };
     back.set_spec(Arc::new(spec));
+    back.note_rollback(&service.spec);
     check_conflicts(state, [Claimant::from(&back)])?;
     // A conflict that exists already must not keep the service on a failed revision.
     if check_volumes(state, service).is_ok() {

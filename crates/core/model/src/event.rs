@@ -79,6 +79,7 @@ pub enum EventKind {
     Pulling,
     Pulled,
     PullFailed,
+    ImageUpdated,
     CreationRefused,
     RolloutStarted,
     RolloutBlocked,

@@ -141,6 +141,8 @@ pub enum AlertKind {
     BackupFailed,
     /// A backup of the cluster or of a volume has not succeeded in time.
     BackupOverdue,
+    /// A service that follows its image is being updated. It is no problem, so it is sent once and never resolved.
+    ImageUpdated,
 }
 
 impl Alert {
@@ -157,6 +159,12 @@ impl Alert {
             resolved_at: None,
             is_reported: false,
         }
+    }
+
+    /// Returns whether it is a problem that lasts.
+    #[must_use]
+    pub fn is_firing(&self) -> bool {
+        self.resolved_at.is_none() && self.kind != AlertKind::ImageUpdated
     }
 
     /// Returns whether its beginning or its end is in no message yet.

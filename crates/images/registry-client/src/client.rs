@@ -15,7 +15,7 @@ use crate::backoff::Backoff;
 use crate::endpoint::Endpoint;
 use crate::error::{Cause, RequestTarget, Result};
 use crate::headers;
-use crate::limits::{MANIFEST_BYTES_MAX, PAGES_MAX};
+use crate::limits::{MANIFEST_BYTES_MAX, PAGES_MAX, TAG_LIST_BYTES_MAX};
 use crate::manifest::{ACCEPT, FetchedManifest, ManifestDocument};
 use crate::options::{Keychain, Options, registry_key};
 use crate::payload::Payload;
@@ -88,6 +88,22 @@ impl Client {
         let endpoints = self.transport.sources(reference.registry())?;
         self.first_success(&endpoints, |endpoint| self.manifest_at(endpoint, reference, keychain))
             .await
+    }
+
+    /// Returns the digest of a tag with a `HEAD` request, which Docker Hub does not count as a pull. The manifest is fetched only from a
+    /// registry that does not report digests.
+    ///
+    /// # Errors
+    /// Fails with the registry's error if no endpoint has the tag.
+    pub async fn tagged_digest(&self, reference: &ImageReference, keychain: &Keychain) -> Result<Digest> {
+        let endpoints = self.transport.sources(reference.registry())?;
+        let reported = self
+            .first_success(&endpoints, |endpoint| self.head_manifest(endpoint, reference, keychain))
+            .await?;
+        match reported {
+            Some(digest) => Ok(digest),
+            None => Ok(self.fetch_manifest(reference, keychain).await?.digest),
+        }
     }
 
     async fn manifest_at(
@@ -215,12 +231,17 @@ impl Client {
         let mut call = self.transport.get(&target, &endpoint, keychain, &path);
         call.url.query_pairs_mut().append_pair("n", &PAGE_TAGS.to_string());
         let mut tags = Vec::new();
+        let mut bytes = 0;
         for _ in 0..PAGES_MAX {
             let response = self.transport.send(&call, &[StatusCode::OK]).await?;
             let next = headers::next_page(response.headers());
             let list = self.transport.json::<TagList>(response).await;
             let page = list.map_err(|cause| cause.at(&target))?.tags.unwrap_or_default();
             let is_empty = page.is_empty();
+            bytes += page.iter().map(|tag| tag.len() + size_of::<String>()).sum::<usize>();
+            if bytes > TAG_LIST_BYTES_MAX {
+                return Err(Cause::malformed(format!("more than {TAG_LIST_BYTES_MAX} bytes of tags")).at(&target));
+            }
             tags.extend(page);
             let Some(next) = next.filter(|_| !is_empty) else {
                 return Ok(tags);

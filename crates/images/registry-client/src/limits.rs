@@ -42,7 +42,9 @@ pub const CHUNK_BYTES: u64 = 256 << 20;
 pub(crate) const READ_BYTES: usize = 256 << 10;
 /// Download chunks buffered for the disk. hyper reads up to 400 KiB at a time, so a download holds at most about 3 MiB.
 pub(crate) const BUFFERED_CHUNKS_MAX: usize = 8;
-/// Maximum pages of a listing: ten million tags at 1,000 per page.
+/// Maximum memory for the tags of a repository: about 100,000 of 16 bytes.
+pub const TAG_LIST_BYTES_MAX: usize = 4 << 20;
+/// Maximum pages of a listing.
 pub const PAGES_MAX: usize = 10_000;
 /// Token lifetime if the service specifies none (Docker token specification: 60 s).
 pub(crate) const TOKEN_LIFETIME_DEFAULT: Duration = Duration::from_secs(60);

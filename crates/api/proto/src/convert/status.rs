@@ -3,7 +3,7 @@
 use gantry_model::object::{
     ConditionKind, ConditionReason, PendingImage, PullStatus, ReplicaCounts, ServiceCondition, ServiceStatus,
 };
-use gantry_model::spec::{ImagePullSpec, PullOptions};
+use gantry_model::spec::{FollowSpec, ImagePullSpec, PullOptions};
 
 use crate::api;
 
@@ -23,6 +23,8 @@ enumeration! { ConditionReason => api::ConditionReason {
 } }
 
 message! { ImagePullSpec => api::ImagePullSpec }
+
+message! { FollowSpec => api::FollowSpec }
 
 message! { PullOptions => api::PullOptions }
 

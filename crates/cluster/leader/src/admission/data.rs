@@ -12,6 +12,7 @@ use gantry_model::{ApiError, DataId, DurationMs, ErrorCode, Name, Timestamp};
 use gantry_reconcile::live_specs;
 use gantry_state::{Claimant, Key, Object, Op, State};
 
+use super::reload::ChangedData;
 use super::services::update_service;
 use super::update_cause::UpdateCause;
 use super::{Action, Change, TransactionBuilder, lifecycle};
@@ -317,14 +318,29 @@ pub(super) fn rotate(
         return Ok(());
     }
     let state = builder.state;
+    let mut changed: Option<Vec<ChangedData>> = None;
     for service in state.services_in(namespace) {
         let runs_once = service.spec.mode.is_job() && service.spec.cron.is_none();
         let is_skipped = service.deleting || runs_once || !service.quarantine.is_empty();
-        if is_skipped || !is_selected(&service.name) || service.spec.data_versions().next().is_none() {
+        let reloads = service.metadata.reload.is_some();
+        if is_skipped || !is_selected(&service.name) || (!reloads && service.spec.data_versions().next().is_none()) {
             continue;
         }
         let mut spec = ServiceSpec::clone(&service.spec);
-        if renew(state, &mut spec, &newest) {
+        if reloads {
+            let changed = changed.get_or_insert_with(|| {
+                let written = stored_now(builder).into_values();
+                written
+                    .filter_map(|resource| ChangedData::of(state, resource))
+                    .collect()
+            });
+            if let Some(data) = changed.iter().find(|data| data.restarts(service)) {
+                spec.restart_generation = spec.restart_generation.saturating_add(1);
+                let message = format!("restarting, because {} has changed", data.object);
+                builder.record(service.reference(), EventKind::Updated, message);
+            }
+        }
+        if renew(state, &mut spec, &newest) || spec.restart_generation != service.spec.restart_generation {
             update_service(builder, service, spec, UpdateCause::Rotation)?;
         }
     }

@@ -19,6 +19,8 @@ const DIGEST_LENGTH: usize = 12;
 pub fn lines(from: &ServiceSpec, to: &ServiceSpec) -> Vec<ChangeDetail> {
     let mut from = from.clone();
     let mut to = to.clone();
+    let [followed_before, followed_after] =
+        [&from, &to].map(|spec| spec.image_pull.follow.as_ref().map(|follow| follow.settings()));
     // The pulls that these settings cause are listed instead.
     (from.image_pull, to.image_pull) = Default::default();
     // What it was translated to is listed instead.
@@ -26,6 +28,14 @@ pub fn lines(from: &ServiceSpec, to: &ServiceSpec) -> Vec<ChangeDetail> {
     // It only repeats texts of other fields.
     (from.confidential, to.confidential) = Default::default();
     let mut lines = Vec::new();
+    if followed_before != followed_after {
+        let change = if followed_after.is_some() {
+            "new settings"
+        } else {
+            "off"
+        };
+        lines.push(ChangeDetail::field("follow", change));
+    }
     let earlier = take_versions(&mut from);
     for (label, versions) in take_versions(&mut to) {
         if earlier.get(&label).is_some_and(|earlier| *earlier != versions) {

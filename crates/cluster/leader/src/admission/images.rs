@@ -90,7 +90,7 @@ pub fn resolve(state: &State, namespace: &Name, reference: &ImageReference) -> O
     image_access::resolve(state, namespace, reference).filter(|digest| is_held(state, digest))
 }
 
-pub(super) fn is_held(state: &State, digest: &str) -> bool {
+pub(crate) fn is_held(state: &State, digest: &str) -> bool {
     state.image(digest).is_some_and(|record| !record.nodes.is_empty())
 }
 

@@ -103,6 +103,7 @@ pub fn edit_service(state: &State, env: &dyn Env, service: &Service, edit: &Serv
     let mut spec = ServiceSpec::clone(&service.spec);
     if let Some(image) = &edit.image {
         set_image(&mut spec, image);
+        super::followed::set_applied_image(&mut spec, None);
         if edit.is_cluster_image {
             spec.image_pull.forbid_pull(image);
         }

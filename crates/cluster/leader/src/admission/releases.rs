@@ -53,6 +53,18 @@ pub fn record_apply(
     Some(store(state, transaction, release))
 }
 
+/// Adds a release to a write of the cluster itself, if that changes a service of the current release.
+pub(crate) fn record_update(state: &State, namespace: &Name, author: &str, transaction: &mut Transaction) {
+    let Some(current) = state.releases(namespace).next_back() else {
+        return;
+    };
+    let mut written = transaction.ops.iter().filter_map(Op::service);
+    if written.any(|service| current.services.contains_key(&service.name)) {
+        let release = successor(state, namespace, author, transaction, BTreeSet::new());
+        store(state, transaction, release);
+    }
+}
+
 /// Returns whether a release can have a service with this spec.
 pub(super) fn is_in_project(spec: &ServiceSpec) -> bool {
     !spec.is_one_off() && !spec.behavior.outside_project()

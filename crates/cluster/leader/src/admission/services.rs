@@ -19,7 +19,7 @@ use gantry_reconcile::{Retry, completed, deletion_blocker, is_migration, limit_r
 use gantry_state::{Key, Object, Op, Precondition, State};
 
 use super::update_cause::UpdateCause;
-use super::{Action, Change, TransactionBuilder, diff, images, left_volumes, validate, workload};
+use super::{Action, Change, TransactionBuilder, diff, followed, images, left_volumes, validate, workload};
 
 /// Creates or updates a service of a manifest.
 pub(super) fn put_service(
@@ -31,6 +31,10 @@ pub(super) fn put_service(
     for range in limit_ranges(builder.state, namespace) {
         spec.template.all_mut().for_each(|container| range.fill(container));
     }
+    let original = builder
+        .state
+        .service_named(namespace, spec.one_off_of().unwrap_or(name));
+    followed::keep_version(original, &mut spec)?;
     let Some(existing) = find_writable(builder.state, namespace, name)? else {
         return create_service(builder, namespace, name, spec, None);
     };
@@ -281,6 +285,10 @@ impl<'a> Update<'a> {
         cause: UpdateCause,
     ) -> Result<Self, ApiError> {
         let pulls = resolve_images(builder, existing, &mut spec, cause)?;
+        let kept = match matches!(cause, UpdateCause::Apply | UpdateCause::Image) {
+            true => followed::keep_digest(builder.state, existing, &mut spec),
+            false => None,
+        };
         if builder.defers_rotation {
             keep_versions(&existing.spec, &mut spec);
         }
@@ -300,6 +308,7 @@ impl<'a> Update<'a> {
             true => Action::Unchanged,
             false => Action::Update,
         };
+        details.extend(kept);
         details.extend(pulls.iter().flatten().map(images::describe).map(ChangeDetail::note));
         let pull = match pulls {
             Some(pulls) if existing.pull.attempts == 0 && existing.pull.images == pulls => existing.pull.clone(),
@@ -357,6 +366,7 @@ impl<'a> Update<'a> {
             service.pass_on_anonymous_volumes();
         }
         service.set_spec(Arc::new(self.spec));
+        followed::update_status(existing, &mut service, self.cause);
         service.quarantine = Default::default();
         service.updated_at = builder.now;
         if self.rollout {

@@ -22,6 +22,8 @@ pub(crate) enum UpdateCause {
     Certificate,
     /// A refreshed image has another digest.
     Pull,
+    /// The tag or range that the service follows has a new image.
+    Follow,
     /// The project returns to a release, whose images are pinned already.
     Rollback,
     Suspend,
@@ -38,6 +40,7 @@ impl fmt::Display for UpdateCause {
             Self::Rotation => "rotation",
             Self::Certificate => "certificate",
             Self::Pull => "pull",
+            Self::Follow => "follow",
             Self::Rollback => "rollback",
             Self::Suspend => "suspend",
             Self::Resume => "resume",

@@ -15,7 +15,14 @@ pub(super) fn service(object: &str, spec: &ServiceSpec) -> Result<(), ApiError> 
     spec.validate().map_err(|violations| violations.into_error(object))?;
     let cron = spec.cron.iter().map(|cron| ("cron", &cron.time_zone));
     let schedule = spec.autoscale.iter().flat_map(|autoscale| &autoscale.schedule);
-    let mut zones = cron.chain(schedule.map(|bounds| ("autoscale.schedule", &bounds.time_zone)));
+    let follow = spec
+        .image_pull
+        .follow
+        .iter()
+        .filter_map(|follow| Some(("follow", follow.time_zone.as_ref()?)));
+    let mut zones = cron
+        .chain(follow)
+        .chain(schedule.map(|bounds| ("autoscale.schedule", &bounds.time_zone)));
     match zones.find(|(_, zone)| gantry_reconcile::time_zone(zone).is_none()) {
         Some((field, zone)) => {
             let reason = format!("{field}.time_zone: unknown time zone '{zone}'");

@@ -32,7 +32,11 @@ pub(super) fn prepare_update(
     }
     // The secrets may be those of a service account, which can change without the template.
     let secrets = std::mem::take(&mut spec.image_pull.secrets);
+    let follow = spec.image_pull.follow.take();
     spec.image_pull = known.image_pull.clone();
+    if spec.image_pull.follow != follow {
+        spec.image_pull.follow = follow;
+    }
     if spec.image_pull.secrets != secrets {
         spec.image_pull.secrets = secrets;
     }

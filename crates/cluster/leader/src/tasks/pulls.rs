@@ -73,7 +73,12 @@ impl Pull {
         Self::of_image(state, service, image, of_replica)
     }
 
-    fn of_image(state: &State, service: &Service, image: &str, of_replica: Option<(ReplicaId, usize)>) -> Option<Self> {
+    pub(crate) fn of_image(
+        state: &State,
+        service: &Service,
+        image: &str,
+        of_replica: Option<(ReplicaId, usize)>,
+    ) -> Option<Self> {
         let reference: ImageReference = image.parse().ok()?;
         let settings = &service.spec.image_pull;
         let named = |name| state.data_named(DataKind::Secret, &service.namespace, name);

@@ -5,6 +5,7 @@ mod certificates;
 mod claims;
 mod empty_volumes;
 mod faults;
+mod follow;
 mod frontends;
 mod limits;
 mod migrations;

@@ -97,6 +97,7 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
     spec.demand =
         record(json!({ "sleep_after": 60_000, "max_concurrency": 4, "queue_size": 16, "queue_timeout": 5_000 }));
     spec.autoscale = record(json!({ "min": 0, "max": 3, "concurrency": 2, "scale_down_after": 30_000 }));
+    spec.image_pull.follow = record(json!({ "interval": 60_000, "window": "* 2-4 * * *", "time_zone": "UTC" }));
     spec.rollback.clone_from(&spec.update);
     let placement = json!({
         "alternatives": [{"constraints": ["node.labels.disk==ssd"]}],

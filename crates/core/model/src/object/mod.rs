@@ -4,6 +4,7 @@ mod cluster;
 mod condition;
 mod data;
 mod default_certificate;
+mod follow;
 mod identity;
 mod image;
 mod ingress_nodes;

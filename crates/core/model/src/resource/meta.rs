@@ -106,6 +106,12 @@ pub struct RecordMeta {
     /// Set if the service stands for a single replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub single_replica: Option<SingleReplica>,
+    /// The updates of a service that follows its image.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub follow: Option<Box<super::FollowStatus>>,
+    /// The configs and secrets whose changes restart a service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reload: Option<Box<super::ReloadRules>>,
 }
 
 static_default!(RecordMeta);

@@ -20,6 +20,7 @@ mod reachability;
 mod resource_quota;
 mod selector;
 mod traffic_policy;
+mod updates;
 mod user;
 mod volume;
 
@@ -47,6 +48,7 @@ pub use reachability::{CertificateStatus, DnsRecord, ServiceNetwork};
 pub use resource_quota::{Measure, QuotaScope, ReplicaQuota, ScopeProperty};
 pub use selector::{LABEL_SERVICE, LabelSelector, SelectorError};
 pub use traffic_policy::TrafficPolicy;
+pub use updates::{FollowStatus, ReloadRule, ReloadRules};
 pub use user::{AccessTokenSpec, ConsoleSession, Logouts, UserRef, UserSpec};
 pub use volume::{ClusterVolume, VolumeStatus};
 

@@ -21,6 +21,9 @@ pub struct ImagePullSpec {
     /// Some containers have no digest yet, so no replica of this revision may start. Set by the control plane.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pending: bool,
+    /// Set if the cluster updates the image of the first container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follow: Option<Box<super::FollowSpec>>,
 }
 
 static_default!(ImagePullSpec);

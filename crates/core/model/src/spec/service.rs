@@ -302,6 +302,20 @@ impl ServiceSpec {
         self.containers().flat_map(ContainerSpec::images)
     }
 
+    /// Returns the image of the first container; empty for an invalid spec that has none.
+    #[must_use]
+    pub fn main_image(&self) -> &str {
+        self.containers()
+            .next()
+            .map_or("", |container| container.image.as_str())
+    }
+
+    /// Returns the digest to which [`Self::main_image`] is pinned.
+    #[must_use]
+    pub fn main_digest(&self) -> Option<&str> {
+        self.containers().next()?.image_digest.as_deref()
+    }
+
     /// Iterates mutably over [`Self::images`].
     pub fn images_mut(&mut self) -> impl Iterator<Item = (&mut String, &mut Option<String>)> {
         self.containers_mut().flat_map(ContainerSpec::images_mut)

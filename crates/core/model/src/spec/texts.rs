@@ -165,12 +165,13 @@ structs! {
             fallback error_pages compression cors;
     }
     FixedResponse { Other: status reason; }
+    FollowSpec { Other: versions interval window time_zone keeps_failed host_access applied_image; }
     GenericResource { Other: kind value; }
     HealthCheck { Other: test interval timeout retries start_period start_interval; }
     Hooks { Other: post_start pre_stop; }
     Identity { Other: naming hostname subdomain is_hostname_qualified service_account; }
     ImageMount { Other: image image_digest target subpath; }
-    ImagePullSpec { Other: images secrets pending; }
+    ImagePullSpec { Other: images secrets pending follow; }
     IngressRule {
         Other: host path conditions is_stream backends protections filters conventions tls sticky timeout request_timeout
             backend_timeout retries body_max hash_by body_buffer transport;

@@ -11,6 +11,7 @@ mod csi;
 mod csi_report;
 mod expansion;
 mod field;
+mod follow;
 mod frontend;
 mod ingress;
 mod object;

@@ -7,6 +7,7 @@ use super::behavior::check_behavior;
 use super::csi::check_claim_access;
 use super::expansion::check_expansion;
 use super::field::{Field, collect};
+use super::follow::check_follow;
 use super::ingress::check_service_rules;
 use super::template::check_template;
 use super::volume_policy::check_volume_policies;
@@ -139,6 +140,7 @@ fn gang(at: Field<'_>, spec: &ServiceSpec) {
 }
 
 fn image_pull(at: Field<'_>, spec: &ServiceSpec) {
+    check_follow(at.key("follow"), spec);
     at.key("secrets").count(spec.image_pull.secrets.len(), RULES_MAX);
     let at = at.key("images");
     for (image, options) in &spec.image_pull.images {

@@ -440,6 +440,7 @@ pub(crate) const X_GANTRY: &[Key] = &[
     ("traefik_labels", Supported),
     ("balance", Supported),
     ("drain_timeout", Supported),
+    ("follow", Supported),
 ];
 /// An auxiliary container: Compose's service keys, except those that apply to the whole replica.
 pub(crate) const AUXILIARY: &[Key] = &[
@@ -553,6 +554,14 @@ pub(crate) const AUTOSCALE: &[Key] = &[
     ("schedule", Supported),
 ];
 pub(crate) const QUEUE: &[Key] = &[("size", Supported), ("timeout", Supported)];
+pub(crate) const FOLLOW: &[Key] = &[
+    ("versions", Supported),
+    ("interval", Supported),
+    ("window", Supported),
+    ("time_zone", Supported),
+    ("rollback", Supported),
+    ("host_access", Supported),
+];
 pub(crate) const AUTOSCALE_SCHEDULE: &[Key] = &[
     ("from", Supported),
     ("time_zone", Supported),

@@ -88,6 +88,7 @@ const EXTENSION: &[Mapping] = mappings! {
     "Service" => X_GANTRY,
     "Service.autoscale" => AUTOSCALE,
     "Service.autoscale.schedule" => AUTOSCALE_SCHEDULE,
+    "Service.follow" => FOLLOW,
     "Service.queue" => QUEUE,
     "Service.balance" => BALANCE,
     "Service.cron" => CRON,

@@ -54,6 +54,13 @@ pub(crate) fn merge_into_hosts(services: &mut Vec<ParsedService>, sink: &Sink) {
                 "remove its mode and replica count",
             );
         }
+        if colocated.spec.image_pull.follow.is_some() {
+            let message = format!(
+                "service '{}' cannot follow its image in the network of '{host}'",
+                colocated.name
+            );
+            reject(message, "remove x-gantry.follow");
+        }
         let help = format!("view its logs with `gantry logs {host} --container {}`", colocated.name);
         let mut message = format!(
             "service '{}' runs as a container in each replica of '{host}'",

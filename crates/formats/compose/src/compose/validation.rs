@@ -58,6 +58,7 @@ const SOURCES: &[(&str, &[&str])] = &[
     ("update", &["deploy.update_config", "x-gantry.rollout"]),
     ("rollback", &["deploy.rollback_config"]),
     ("labels", &["deploy.labels"]),
+    ("image_pull.follow", &["x-gantry.follow"]),
     ("job", &["x-gantry.job"]),
     ("cron", &["x-gantry.cron"]),
     ("autoscale", &["x-gantry.autoscale"]),

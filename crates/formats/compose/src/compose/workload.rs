@@ -3,11 +3,11 @@
 
 use gantry_model::Name;
 use gantry_model::spec::{
-    CanaryStep, Concurrency, CronSpec, JobSpec, Mode, Mount, MountKind, RolloutStrategy, ServiceSpec, StartOrder,
-    Stateful, UpdateOrder, VOLUME_SLOT,
+    CanaryStep, Concurrency, CronSpec, FollowSpec, JobSpec, Mode, Mount, MountKind, RolloutStrategy, ServiceSpec,
+    StartOrder, Stateful, UpdateOrder, VOLUME_SLOT,
 };
 
-use super::scalar::{boolean, choice, count, integer, parsed, scalar, time_zone};
+use super::scalar::{boolean, choice, count, integer, parsed, scalar, text, time_zone};
 use super::{autoscale, keys};
 use crate::yaml::cursor::Cursor;
 
@@ -39,6 +39,25 @@ pub(crate) fn extend(extension: &Cursor<'_>, spec: &mut ServiceSpec) {
         spec.autoscale = autoscale::autoscale(&at, spec).map(Box::new);
     }
     autoscale::demand(extension, spec);
+    if let Some(settings) = extension.read("follow", follow) {
+        spec.image_pull.follow = Some(Box::new(settings));
+    }
+}
+
+fn follow(at: &Cursor<'_>) -> Option<FollowSpec> {
+    if !at.is_map() {
+        return boolean(at)?.then(FollowSpec::default);
+    }
+    at.check_keys(keys::FOLLOW);
+    Some(FollowSpec {
+        versions: at.read("versions", text),
+        interval: at.read("interval", parsed),
+        window: at.read("window", parsed),
+        time_zone: at.read("time_zone", time_zone),
+        keeps_failed: at.read("rollback", boolean) == Some(false),
+        host_access: at.read("host_access", boolean).unwrap_or(false),
+        applied_image: None,
+    })
 }
 
 fn rollout(at: &Cursor<'_>, spec: &mut ServiceSpec) {

@@ -22,11 +22,12 @@ pub(super) fn is_annotated(object: &Value) -> bool {
     !settings(object).is_ok_and(|settings| settings == DemandSpec::default())
 }
 
-fn annotation<T: FromStr>(object: &Value, key: &str, expected: &str) -> Result<Option<T>, FieldError> {
+/// Parses an annotation of a workload.
+pub(super) fn annotation<T: FromStr>(object: &Value, key: &str, expected: &str) -> Result<Option<T>, FieldError> {
     let annotations = object.at("metadata.annotations");
     // The spelling of Compose.
     let misspelled = key.replace('-', "_");
-    if let Some(value) = annotations.get(&misspelled) {
+    if let Some(value) = annotations.get(&misspelled).filter(|_| misspelled != key) {
         return Err(FieldError::invalid(
             format!("metadata.annotations[{misspelled}]"),
             value,

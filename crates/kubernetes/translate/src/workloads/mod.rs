@@ -21,6 +21,7 @@ mod service;
 mod spec;
 mod status;
 mod template;
+mod updates;
 mod views;
 mod written_status;
 

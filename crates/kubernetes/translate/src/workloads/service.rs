@@ -11,7 +11,7 @@ use gantry_state::{Key, Op, State};
 use serde_json::{Value, json};
 
 use super::spec::{self, Workload};
-use super::{cron_runs, job_spec, service_of, template};
+use super::{cron_runs, job_spec, service_of, template, updates};
 use crate::{DeleteOptions, ObjectKey, Propagation, Write, document, status_of};
 
 /// Length of the part of an object's name in a derived name, which also has two hyphens and a uid of 13 characters.
@@ -74,15 +74,14 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value
     let application = admission::application_of(write.state(), namespace, &name, &spec);
     let owner = document::as_owner(stored);
     let mut decision = admission::apply_workload(write.state(), write.env, &application, &owner, write.server_ports);
+    let reload = updates::reload(resource.built_in_kind(), object);
+    let reload = reload.map_err(|error| Status::invalid(resource, &key.name, &[error]))?;
     if let Ok(decision) = &mut decision {
-        owners::edit_metadata(
-            write.state(),
-            (namespace, &name),
-            &mut decision.transaction,
-            |service| {
-                set_selection(service, resource, object);
-            },
-        );
+        let edit = |service: &mut Service| {
+            set_selection(service, resource, object);
+            service.metadata.reload = reload;
+        };
+        owners::edit_metadata(write.state(), (namespace, &name), &mut decision.transaction, edit);
     }
     add(write, resource, &key.name, decision)?;
     let is_stopped = existing.is_some_and(|service| service.suspension == Some(Suspension::Stopped));

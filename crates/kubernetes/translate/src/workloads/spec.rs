@@ -47,6 +47,9 @@ impl Workload<'_> {
         {
             write.warn("the annotations gantry.io/sleep-after, max-concurrency and queue-* apply only to a Deployment or StatefulSet itself".to_string());
         }
+        super::updates::follow(kind, self.object, &mut spec)
+            .map_err(|error| Status::invalid(self.resource, self.name(), &[error]))?;
+        super::updates::warn_of_unread(write, kind, self.object);
         crate::policy::configure(write, self.namespace.as_str(), (kind, self.name()), &mut spec);
         Ok(spec)
     }

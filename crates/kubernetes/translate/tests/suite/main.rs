@@ -45,3 +45,4 @@ mod sleep;
 mod slices;
 mod stateful_sets;
 mod static_volumes;
+mod updates;

@@ -24,6 +24,7 @@ mod attachments;
 mod claims;
 mod data_size;
 mod expressions;
+mod follow;
 mod isolation;
 mod level;
 mod loopback;
@@ -208,6 +209,7 @@ impl NamespaceCheck<'_> {
     fn check_pod_security(&self) -> Result<(), ApiError> {
         for service in &self.writes.services {
             check_stop_timeout(self.state, service)?;
+            follow::check(self.state, service, self.has_host_access)?;
         }
         for service in self.writes.active_services() {
             check_service(self.state, service, self.level, self.has_host_access)?;

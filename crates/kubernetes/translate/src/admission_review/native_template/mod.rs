@@ -146,6 +146,8 @@ fn add_pulls(template: &mut Value, pulls: &ImagePullSpec) {
         secrets,
         // The state of a pull.
         pending: _,
+        // A pod has no such setting.
+        follow: _,
     } = pulls;
     for secret in secrets {
         push(template, "spec.imagePullSecrets", json!({"name": secret.as_str()}));

@@ -1,0 +1,212 @@
+//! Schedules the checks of the services that follow a tag. `gantry_leader::follow` decides about their updates.
+//!
+//! **Invariant:** the time and result of a check stay in the leader's memory, so one that finds nothing writes nothing. A new leader
+//! checks everything again.
+//! **Invariant:** a namespace has one check at a time, and starts at most one per [`TICK`].
+
+mod check;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use gantry_leader::follow::{Group, monitored_revision};
+use gantry_model::object::Service;
+use gantry_model::spec::FOLLOW_INTERVAL;
+use gantry_model::{ApiError, DurationMs, Name, ServiceId};
+use gantry_raft::Update;
+use gantry_state::{Change, Key, Object, State, Transaction};
+use tokio::sync::Semaphore;
+
+use self::check::{Check, Source};
+use crate::context::Context;
+use crate::context::term::TermHandle;
+use crate::context::watch_engine::{next_update, ticks};
+
+/// Interval at which due checks start and updates are judged, while any service follows.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Maximum concurrent checks, including their pulls.
+const CHECKS_MAX: usize = 64;
+
+/// Maximum number of checks that ask registries at a time. Each may hold a manifest of 4 MiB, or a list of tags.
+const REQUESTS_MAX: usize = 8;
+
+/// The wait after a check that has failed or was held. It doubles with each further failure, up to the service's interval.
+const RETRY_FIRST: DurationMs = DurationMs::secs(2);
+
+/// Updates the services that follow their images, until the term ends.
+pub async fn follow_images(context: Arc<Context>, term: Arc<TermHandle>) {
+    let context: &Context = &context;
+    let (state, mut feed) = context.raft.watch_from();
+    let mut schedule = Schedule::default();
+    schedule.resync(&state);
+    drop(state);
+    let requests = Semaphore::new(REQUESTS_MAX);
+    let mut checks = FuturesUnordered::new();
+    let mut conclusions = FuturesUnordered::new();
+    let mut tick = ticks(TICK);
+    loop {
+        tokio::select! {
+            update = next_update(context, &mut feed) => match update {
+                Some(Update::Changes { changes, .. }) => changes.iter().for_each(|change| schedule.note(change)),
+                Some(Update::Reset { state }) => schedule.resync(&state),
+                None => return,
+            },
+            Some((check, result)) = checks.next() => schedule.finish(context, &term, &check, &result),
+            Some(()) = conclusions.next() => {}
+            _ = tick.tick(), if !schedule.entries.is_empty() => {
+                for check in schedule.start_due(context, &term) {
+                    checks.push(check.run(context, &requests));
+                }
+                if conclusions.is_empty() && std::mem::take(&mut schedule.has_changed) {
+                    let services = schedule.entries.keys().copied().collect();
+                    conclusions.push(conclude_updates(context, &term, services));
+                }
+            }
+        }
+    }
+}
+
+/// When each service that follows is checked.
+#[derive(Default)]
+struct Schedule {
+    entries: BTreeMap<ServiceId, Entry>,
+    /// The namespaces with a check in progress.
+    running: BTreeSet<Name>,
+    /// Whether the state has changed since the updates were last judged.
+    has_changed: bool,
+}
+
+#[derive(Default)]
+struct Entry {
+    /// On the monotonic clock. It is absent during a check, unless something has changed meanwhile.
+    due_at: Option<DurationMs>,
+    failures: u32,
+    source: Source,
+}
+
+impl Schedule {
+    fn resync(&mut self, state: &State) {
+        self.has_changed = true;
+        for service in state.services().filter(|service| service.follow().is_some()) {
+            self.entries.entry(service.id).or_default().due_at = Some(DurationMs::ZERO);
+        }
+    }
+
+    /// Makes a check due for a service with a new spec, and for those whose repository in the cluster has received a push.
+    fn note(&mut self, change: &Change) {
+        self.has_changed = true;
+        if let Key::Tag(tag) = &change.key {
+            for entry in self.entries.values_mut().filter(|entry| entry.source.may_have(tag)) {
+                entry.due_at = Some(DurationMs::ZERO);
+            }
+        }
+        let after = change.after.as_deref().and_then(Object::as_service);
+        let Some(service) = after.filter(|service| service.follow().is_some()) else {
+            return;
+        };
+        let is_same = |before: &Service| before.revision == service.revision && before.follow() == service.follow();
+        if !change
+            .before
+            .as_deref()
+            .and_then(Object::as_service)
+            .is_some_and(is_same)
+        {
+            self.entries.entry(service.id).or_default().due_at = Some(DurationMs::ZERO);
+        }
+    }
+
+    /// Returns the checks to start, those that have waited longest first.
+    fn start_due(&mut self, context: &Context, term: &TermHandle) -> Vec<Check> {
+        let state = context.raft.shared_state();
+        let now = context.env.monotonic();
+        self.entries
+            .retain(|id, _| state.service(*id).and_then(Service::follow).is_some());
+        term.image_checks().retain(|id, _| self.entries.contains_key(id));
+        let due = self
+            .entries
+            .iter()
+            .filter_map(|(id, entry)| Some((entry.due_at.filter(|at| *at <= now)?, *id)));
+        let due: BTreeSet<(DurationMs, ServiceId)> = due.collect();
+        let mut started = Vec::new();
+        for service in due.into_iter().filter_map(|(_, id)| state.service(id)) {
+            if self.running.len() >= CHECKS_MAX || !self.running.insert(service.namespace.clone()) {
+                continue;
+            }
+            let members = Group::of(&state, service.id)
+                .into_iter()
+                .flat_map(|group| group.members);
+            let members: Vec<ServiceId> = members.map(|member| member.id).collect();
+            for member in &members {
+                self.entries.entry(*member).or_default().due_at = None;
+            }
+            started.push(Check {
+                service: service.id,
+                namespace: service.namespace.clone(),
+                members,
+                source: self.entries.entry(service.id).or_default().source.clone(),
+                wait: service
+                    .follow()
+                    .and_then(|follow| follow.interval)
+                    .unwrap_or(FOLLOW_INTERVAL),
+            });
+        }
+        started
+    }
+
+    /// Publishes the result of a check, and schedules the next one.
+    fn finish(&mut self, context: &Context, term: &TermHandle, check: &Check, result: &Result<String, ApiError>) {
+        self.running.remove(&check.namespace);
+        let text = result.clone().unwrap_or_else(|error| format!("not updated: {error}"));
+        for member in &check.members {
+            let Some(entry) = self.entries.get_mut(member) else {
+                continue;
+            };
+            let mut wait = check.wait;
+            if result.is_ok() {
+                entry.failures = 0;
+            } else {
+                wait = wait.min(DurationMs(RETRY_FIRST.0 << entry.failures.min(16)));
+                entry.failures = entry.failures.saturating_add(1);
+            }
+            entry.due_at.get_or_insert(context.env.monotonic() + wait);
+            entry.source.clone_from(&check.source);
+            term.record_image_check(*member, context.env.now(), &text);
+        }
+    }
+}
+
+/// Stores the outcome of each update that has one. A slow pull of its namespace does not delay that.
+async fn conclude_updates(context: &Context, term: &TermHandle, mut services: BTreeSet<ServiceId>) {
+    while let Some(id) = services.pop_first() {
+        let state = context.raft.shared_state();
+        let monitored = state.service(id).and_then(monitored_revision);
+        let Some(group) = monitored.and_then(|_| Group::of(&state, id)) else {
+            continue;
+        };
+        for member in &group.members {
+            services.remove(&member.id);
+        }
+        if group
+            .conclude(context.env.as_ref())
+            .is_ok_and(|decision| decision.transaction.ops.is_empty())
+        {
+            tokio::task::yield_now().await;
+            continue;
+        }
+        let decide = |state: &State| match Group::of(state, id) {
+            Some(group) => group.conclude(context.env.as_ref()),
+            None => Ok(Transaction::new(context.env.now(), Vec::new()).into()),
+        };
+        if let Err(error) = context.commit(decide).await {
+            term.record_image_check(
+                id,
+                context.env.now(),
+                &format!("failed to complete or roll back the update: {error}"),
+            );
+        }
+    }
+}

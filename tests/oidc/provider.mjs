@@ -50,7 +50,7 @@ function createProvider() {
     application_type: "native",
     token_endpoint_auth_method: "none",
     grant_types: ["authorization_code", "refresh_token", "urn:ietf:params:oauth:grant-type:device_code"],
-    redirect_uris: ["http://127.0.0.1/callback", ...consoleRedirects],
+    redirect_uris: ["http://localhost:8000", ...consoleRedirects],
   };
   const provider = new Provider(issuer, {
     adapter: (model) => adapter(model),

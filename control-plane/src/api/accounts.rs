@@ -26,7 +26,7 @@ impl Accounts for ServerAccounts {
             let holder = registry::credential_holder(context, &request.headers)?;
             return Some(Account::new(Class::User, &holder));
         }
-        let session = || console::session_token(&request.headers).map(Credential::Session);
+        let session = || console::credential(&request.headers);
         let presented = Credential::without_waiting(context, caller.peer.as_ref(), &request.headers);
         let state = context.raft.shared_state();
         let identity = presented.or_else(session)?.authenticate(&state, context.env.now());

@@ -19,8 +19,10 @@ use tonic::Status;
 use tonic::service::Routes;
 use tower::ServiceExt;
 
+use crate::access::Credential;
 use crate::access::console_session::SessionToken;
 use crate::context::Context;
+use crate::operations::sign_in;
 
 /// With this prefix, browsers accept the cookie only over HTTPS and only for this host.
 pub const COOKIE_NAME: &str = "__Host-gantry-session";
@@ -34,9 +36,11 @@ pub fn paths(context: &Arc<Context>, files: Files, api: &Routes) -> Router {
     gantry_web::pages(Assets::Embedded(files)).merge(gantry_web::gateway(api, COOKIE_NAME.to_string()))
 }
 
-/// Returns the unverified token of a browser's session.
-pub fn session_token(headers: &hyper::HeaderMap) -> Option<SessionToken> {
-    SessionToken::parse(&gantry_web::session_secret(COOKIE_NAME, headers)?)
+/// Returns the unverified credential of a browser's session.
+pub fn credential(headers: &hyper::HeaderMap) -> Option<Credential> {
+    let secret = gantry_web::session_secret(COOKIE_NAME, headers)?;
+    let signed_in = AccessSecret::parse(&secret).map(Credential::Bearer);
+    signed_in.or_else(|| SessionToken::parse(&secret).map(Credential::Session))
 }
 
 struct Api {
@@ -44,19 +48,31 @@ struct Api {
     router: Router,
 }
 
+impl Api {
+    async fn send(&self, mut request: Request) -> Response {
+        let Some(caller) = std::mem::take(request.extensions_mut()).remove::<Caller>() else {
+            return Status::internal("the request has no caller").into_http();
+        };
+        // A browser presents an installed certificate on behalf of any page, and it would take precedence over the token.
+        request.extensions_mut().insert(Caller { peer: None, ..caller });
+        let Ok(response) = self.router.clone().oneshot(request).await;
+        response
+    }
+}
+
 impl Backend for Api {
     fn call<'a>(&'a self, secret: &'a str, mut request: Request) -> BoxFuture<'a, Response> {
         Box::pin(async move {
-            let caller = std::mem::take(request.extensions_mut()).remove::<Caller>();
-            let (Some(caller), Ok(token)) = (caller, HeaderValue::try_from(format!("Bearer {secret}"))) else {
-                return Status::internal("the request has no caller").into_http();
+            let Ok(token) = HeaderValue::try_from(format!("Bearer {secret}")) else {
+                return Status::internal("the secret is not printable").into_http();
             };
-            // A browser presents an installed certificate on behalf of any page, and it would take precedence over the token.
-            request.extensions_mut().insert(Caller { peer: None, ..caller });
             request.headers_mut().insert(AUTHORIZATION, token);
-            let Ok(response) = self.router.clone().oneshot(request).await;
-            response
+            self.send(request).await
         })
+    }
+
+    fn call_sign_in(&self, request: Request) -> BoxFuture<'_, Response> {
+        Box::pin(self.send(request))
     }
 
     /// Only a user's own token opens a session. A session that could open another one would outlive its logout.
@@ -65,18 +81,24 @@ impl Backend for Api {
             let error = ApiError::denied("token", "is not the bearer token of a user");
             unauthenticated(&error.hint("log in with a token from `gantry user token`"))
         })?;
+        // The token of a sign-in is itself ended by the logout.
+        if self.context.raft.state().session(token.id()).is_some() {
+            return Ok(secret);
+        }
         SessionToken::issue(&self.context, token.id()).map_err(|error| from_error(&error))
     }
 
     fn forget<'a>(&'a self, secret: &'a str, extensions: &'a Extensions) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            let Some(token) = SessionToken::parse(secret) else {
-                return Ok(());
-            };
             let source = extensions
                 .get::<Caller>()
                 .map(|caller| caller.remote.ip().to_canonical().to_string());
-            let ended = token.end(&self.context, &source.unwrap_or_default()).await;
+            let source = source.unwrap_or_default();
+            let ended = match (SessionToken::parse(secret), AccessSecret::parse(secret)) {
+                (Some(token), _) => token.end(&self.context, &source).await,
+                (None, Some(token)) => sign_in::sign_out(&self.context, &token, &source).await,
+                (None, None) => Ok(()),
+            };
             ended.map_err(|error| from_error(&error))
         })
     }

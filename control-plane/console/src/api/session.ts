@@ -6,6 +6,7 @@ import { createContext, use } from "react";
 import { call, SESSION_KEY_HEADER, SESSION_KEY_ITEM, sessionKey } from "./client";
 import { recoveries, reportCurrent, reportInterrupted, visible } from "./connection";
 import { toApiError, type ApiError } from "./errors";
+import { CALLBACK_PATH, finishSignIn, send, type Result } from "./signIn";
 import { Store } from "./store";
 
 /** Whether a user is logged in. `error` is why that is unknown, or why the user is not. */
@@ -40,12 +41,13 @@ export async function startSession(): Promise<void> {
   visible.subscribe(probe);
 }
 
-/** Logs in with the code of a one-time link. Returns whether the address had one. */
+/** Logs in with the code of a one-time link or of a provider's redirect. Returns whether the address had one. */
 async function redeemLink(): Promise<boolean> {
   const code = new URLSearchParams(location.hash.slice(1)).get("code");
-  if (!code) return false;
+  const isCallback = location.pathname === CALLBACK_PATH;
+  if (!code && !isCallback) return false;
   history.replaceState(null, "", location.pathname + location.search);
-  const error = await logIn(code);
+  const error = code ? await logIn(code) : await adopt(await finishSignIn());
   if (error) {
     await checkSession();
     if (session.get().state === "anonymous") session.set({ state: "anonymous", error });
@@ -55,14 +57,13 @@ async function redeemLink(): Promise<boolean> {
 
 /** Exchanges a token or a one-time code for a session. Returns why that failed. */
 export async function logIn(secret: string): Promise<ApiError | undefined> {
-  try {
-    const response = await fetch(SESSION_PATH, { method: "POST", headers: { authorization: `Bearer ${secret}` } });
-    const reply: { key: string; code: Code; message: string; hint?: string } = await response.json();
-    if (!response.ok) return { ...reply, hint: reply.hint ?? "", reason: "", transient: false };
-    localStorage.setItem(SESSION_KEY_ITEM, reply.key);
-  } catch (thrown) {
-    return toApiError(thrown);
-  }
+  return adopt(await send(SESSION_PATH, { method: "POST", headers: { authorization: `Bearer ${secret}` } }));
+}
+
+/** Stores the key of a new session, or returns why there is none. */
+async function adopt(opened: Result<{ key: string }>): Promise<ApiError | undefined> {
+  if (opened.error) return opened.error;
+  localStorage.setItem(SESSION_KEY_ITEM, opened.reply.key);
   await checkSession();
   return undefined;
 }

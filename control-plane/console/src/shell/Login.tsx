@@ -3,6 +3,7 @@
 import { useEffect, useState, type FormEvent } from "react";
 import type { ApiError } from "@/api/errors";
 import { logIn } from "@/api/session";
+import { listProviders, startSignIn } from "@/api/signIn";
 import { Button } from "@/components/Button";
 import { ErrorNotice } from "@/components/States";
 import { Brand } from "./Brand";
@@ -12,6 +13,10 @@ export function Login({ reason }: { reason?: ApiError }) {
   const [token, setToken] = useState("");
   const [busy, setBusy] = useState(false);
   const [failure, setFailure] = useState<ApiError>();
+  const [providers, setProviders] = useState<string[]>([]);
+  useEffect(() => {
+    void listProviders().then((listed) => (listed.error ? setFailure(listed.error) : setProviders(listed.reply)));
+  }, []);
   useEffect(() => void (document.title = "Log in · Gantry"), []);
   const submit = async (event: FormEvent) => {
     event.preventDefault();
@@ -26,6 +31,11 @@ export function Login({ reason }: { reason?: ApiError }) {
       <form className="card stack" onSubmit={submit}>
         <h1>Log in to your cluster</h1>
         {error && <ErrorNotice error={error} />}
+        {providers.map((provider) => (
+          <Button key={provider} variant="primary" onClick={() => void startSignIn(provider).then(setFailure)}>
+            Sign in with {provider}
+          </Button>
+        ))}
         <label className="field">
           Token
           <input
@@ -39,7 +49,7 @@ export function Login({ reason }: { reason?: ApiError }) {
             onChange={(event) => setToken(event.target.value)}
           />
         </label>
-        <Button type="submit" variant="primary" busy={busy}>
+        <Button type="submit" variant={providers.length > 0 ? "default" : "primary"} busy={busy}>
           Log in
         </Button>
       </form>

@@ -7,6 +7,7 @@ mod events;
 mod forward;
 mod keys;
 mod kubernetes;
+mod login;
 mod objects;
 mod query;
 mod servers;
@@ -18,15 +19,14 @@ use std::time::Duration;
 use gantry_env::{Env, System};
 use gantry_model::object::Role;
 use gantry_model::{ApiError, Cause, DurationMs, ErrorCode, Timestamp};
-use gantry_pki::{AccessSecret, CaDigest, KeyRequest, Peer, certificates_der};
+use gantry_pki::{AccessSecret, KeyRequest, Peer};
 use gantry_proto::api::Empty;
 use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_rpc::renewal::Authority;
-use gantry_rpc::{
-    Bearer, BearerChannel, Channels, Credentials, Idempotency, RetryPolicy, ServerPool, WithLimits, status,
-};
+use gantry_rpc::{Bearer, BearerChannel, Credentials, Idempotency, RetryPolicy, ServerPool, WithLimits, status};
 use tonic::{Response, Status, Streaming};
 
+use crate::context::session::Target;
 use crate::context::{self, Config, Context};
 
 pub use self::cluster::ProjectDirectory;
@@ -65,7 +65,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates a client with the bearer token of the environment, or else with the identity of the context. Renews that
+    /// Creates a client with the bearer token of the environment, or else with the session or identity of the context. Renews that
     /// identity if it is past half its lifetime, refreshes a stale server list, and follows a CA rotation.
     ///
     /// # Errors
@@ -74,6 +74,9 @@ impl Client {
         let config: &Config = &config.into();
         if let Some(secret) = context::access_token()? {
             return Self::with_token(config, &secret);
+        }
+        if Target::read(config).is_some() {
+            return Self::with_session(config);
         }
         let (identity, servers) = Context::load(config)?;
         let is_user = identity.role == Role::User;
@@ -114,14 +117,8 @@ impl Client {
     /// # Errors
     /// Fails if the CA certificate or the servers are unknown.
     pub fn anonymous(config: &Config) -> Result<Self, ApiError> {
-        let roots = certificates_der(&config.ca_pem()?)?;
-        let digests: Vec<CaDigest> = roots.iter().map(|root| CaDigest::of(root)).collect();
-        let channels = Channels::anonymous(&digests)?;
-        Ok(Self {
-            pool: ServerPool::with_channels(Context::servers(config)?, channels),
-            bearer: Bearer::default(),
-            is_user: true,
-        })
+        let roots = config.roots()?;
+        Self::pinned(Context::servers(config)?, &roots)
     }
 
     /// Returns a client for a currently reachable server, for calls whose input cannot be resent.

@@ -2,6 +2,7 @@
 
 pub mod docker;
 pub mod named;
+pub mod session;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -11,7 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use gantry_env::{WriteOptions, write_atomic};
 use gantry_model::object::Role;
 use gantry_model::{ApiError, Timestamp};
-use gantry_pki::{AccessSecret, CaDigest, Identity};
+use gantry_pki::{AccessSecret, CaDigest, Identity, certificates_der};
 use gantry_proto::api::ClusterStatusReply;
 use serde::{Deserialize, Serialize};
 
@@ -78,16 +79,21 @@ impl Context {
         Ok((Identity::load(&dir)?, Self::servers(config)?))
     }
 
-    /// Returns the configured servers, or else the saved ones.
+    /// Returns the configured servers, or else the saved ones, starting with that of the last sign-in.
     ///
     /// # Errors
     /// See [`Context::read`].
-    pub(crate) fn servers(config: &Config) -> Result<Vec<String>, ApiError> {
+    pub fn servers(config: &Config) -> Result<Vec<String>, ApiError> {
         if !config.servers.is_empty() {
             return Ok(config.servers.clone());
         }
         let saved = Self::read(&config.read_dir_path()).map(|context| context.servers);
-        saved.map_err(|error| error.hint("specify a server with --server HOST:PORT"))
+        let mut servers = saved.map_err(|error| error.hint("specify a server with --server HOST:PORT"))?;
+        if let Some(target) = session::Target::read(config) {
+            servers.retain(|server| *server != target.server);
+            servers.insert(0, target.server);
+        }
+        Ok(servers)
     }
 
     /// Reads the settings in a context directory.
@@ -198,6 +204,15 @@ impl Config {
                 .hint("select a context with --context, or set GANTRY_CA to the path of the CA certificate"));
         }
         Ok(Identity::load(&dir)?.ca_pem)
+    }
+
+    /// Returns the digests of the certificates in [`Config::ca_pem`].
+    ///
+    /// # Errors
+    /// Fails if there are none.
+    pub fn roots(&self) -> Result<Vec<CaDigest>, ApiError> {
+        let roots = certificates_der(&self.ca_pem()?)?;
+        Ok(roots.iter().map(|root| CaDigest::of(root)).collect())
     }
 
     /// Returns whether a bearer token takes precedence over the context's identity.

@@ -26,11 +26,11 @@ mod context;
 mod engine;
 mod error;
 
-pub use client::calls::{AccessCalls, CapacityCalls, ClusterCalls, KeysCalls, ResourcesCalls};
+pub use client::calls::{AccessCalls, CapacityCalls, ClusterCalls, KeysCalls, LoginCalls, ResourcesCalls};
 pub use client::{
     Client, EventWatch, KubernetesRequest, KubernetesResponse, Listed, ProjectDirectory, Query, Update, Watch,
     diagnose, next_message, reply_of, stream_error,
 };
-pub use context::{AGENT_RUN_DIR, Config, Context, SHARED_CONTEXT, docker, named};
+pub use context::{AGENT_RUN_DIR, Config, Context, SHARED_CONTEXT, docker, named, session};
 pub use engine::{AGENT_SOCKET, DOCKER_SOCKET, Engine};
 pub use error::file_error;

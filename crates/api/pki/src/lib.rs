@@ -37,7 +37,7 @@ pub use registry_secret::{AccessSecret, InvalidRegistrySecret, RegistrySecret};
 pub use renew::renew_at;
 pub use request::KeyRequest;
 pub use retry_secret::RetrySecret;
-pub use token::{CaDigest, TOKEN_PREFIX, Token, TokenError};
+pub use token::{CaDigest, InvalidCaDigest, TOKEN_PREFIX, Token, TokenError};
 
 /// The name in the certificate of every server.
 pub const SERVER_NAME: &str = "server.gantry";

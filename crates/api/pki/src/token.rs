@@ -108,6 +108,20 @@ impl CaDigest {
     }
 }
 
+/// The error for a text that is not a [`CaDigest`].
+#[derive(Debug, thiserror::Error)]
+#[error("expected the 52 characters of the root that `gantry cluster ca status` shows")]
+pub struct InvalidCaDigest;
+
+impl FromStr for CaDigest {
+    type Err = InvalidCaDigest;
+
+    fn from_str(text: &str) -> Result<Self, InvalidCaDigest> {
+        let bytes = base32::decode(text).map_err(|_| InvalidCaDigest)?;
+        bytes.try_into().map(Self).map_err(|_| InvalidCaDigest)
+    }
+}
+
 impl fmt::Display for CaDigest {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.pad(&base32::encode(&self.0))

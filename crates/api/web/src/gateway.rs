@@ -2,6 +2,8 @@
 //!
 //! **Invariant:** only methods of the public API have a route, and no other route reads the cookie.
 
+mod sign_in;
+
 use std::convert::Infallible;
 use std::sync::Arc;
 
@@ -40,6 +42,12 @@ pub trait Backend: Send + Sync + 'static {
     /// the browser's request.
     fn call<'a>(&'a self, secret: &'a str, request: Request) -> BoxFuture<'a, Response>;
 
+    /// Makes a call of the service `SignIn` without a credential. By default, the gateway offers no sign-in.
+    fn call_sign_in(&self, _request: Request) -> BoxFuture<'_, Response> {
+        let response: Response = Status::unimplemented("sign in at the address of a server").into_http();
+        Box::pin(std::future::ready(response))
+    }
+
     /// Returns the secret of a session for what a user presents to log in.
     ///
     /// # Errors
@@ -66,7 +74,7 @@ struct Gateway {
 
 /// Returns the routes of sessions, gRPC-Web and the terminal. A cookie whose name starts with `__Host-` requires HTTPS.
 pub fn gateway(backend: Arc<dyn Backend>, cookie_name: String) -> Router {
-    let mut router = Router::new()
+    let mut router = sign_in::routes()
         .route(SESSION_PATH, post(log_in).delete(log_out))
         .route(EXEC_PATH, get(terminal));
     for path in METHOD_PATHS.iter().filter(|path| is_public(path)) {
@@ -86,7 +94,8 @@ pub fn session_secret(cookie_name: &str, headers: &HeaderMap) -> Option<String> 
 }
 
 fn is_public(path: &str) -> bool {
-    path.starts_with("/gantry.api.v1.") && !path.starts_with("/gantry.api.v1.Enrollment/")
+    let issues_certificate = path.starts_with("/gantry.api.v1.Enrollment/") || path.ends_with("/CertifySession");
+    path.starts_with("/gantry.api.v1.") && !issues_certificate
 }
 
 async fn log_in(State(gateway): State<Arc<Gateway>>, head: Parts) -> Result<Response, Refusal> {
@@ -94,13 +103,7 @@ async fn log_in(State(gateway): State<Arc<Gateway>>, head: Parts) -> Result<Resp
     let presented = session::bearer(&head.headers).ok_or_else(not_logged_in)?;
     let secret = gateway.backend.redeem(presented, &head.extensions)?;
     gateway.user(&secret, head.extensions).await?;
-    let (cookie, key) = gateway.cookie.seal(&gateway.backend.keep(secret)?);
-    let headers = [
-        (SET_COOKIE, cookie.as_str()),
-        (CONTENT_TYPE, "application/json"),
-        (CACHE_CONTROL, "no-store"),
-    ];
-    Ok((headers, json!({"key": key}).to_string()).into_response())
+    Ok(gateway.session_response(&gateway.backend.keep(secret)?))
 }
 
 async fn log_out(State(gateway): State<Arc<Gateway>>, head: Parts) -> Result<Response, Refusal> {
@@ -132,6 +135,17 @@ async fn terminal(State(gateway): State<Arc<Gateway>>, mut head: Parts) -> Resul
 }
 
 impl Gateway {
+    /// Returns the response that gives a browser the cookie and the key of a session.
+    fn session_response(&self, secret: &str) -> Response {
+        let (cookie, key) = self.cookie.seal(secret);
+        let headers = [
+            (SET_COOKIE, cookie.as_str()),
+            (CONTENT_TYPE, "application/json"),
+            (CACHE_CONTROL, "no-store"),
+        ];
+        (headers, json!({"key": key}).to_string()).into_response()
+    }
+
     /// Returns the unverified secret of a request.
     fn secret(&self, head: &Parts) -> Result<String, Status> {
         if let Some(secret) = session::bearer(&head.headers) {

@@ -7,6 +7,7 @@
 //! Out of scope: the content of the files (`control-plane/console`).
 
 mod assets;
+mod callback;
 mod frames;
 mod gateway;
 mod links;
@@ -16,5 +17,6 @@ mod session;
 mod terminal;
 
 pub use assets::{Assets, Files, pages};
+pub use callback::Callback;
 pub use gateway::{Backend, gateway, session_secret};
 pub use proxy::Proxy;

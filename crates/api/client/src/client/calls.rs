@@ -138,6 +138,18 @@ calls! {
     list_audit_records(ListAuditRecordsRequest) -> api::ListAuditRecordsResponse, Idempotent;
 }
 
+fn connect_login(channel: BearerChannel) -> api::sign_in_client::SignInClient<BearerChannel> {
+    api::sign_in_client::SignInClient::new(channel)
+}
+
+calls! {
+    login: LoginCalls, connect_login;
+    start_sign_in(StartSignInRequest) -> api::StartSignInReply, Idempotent;
+    finish_sign_in(FinishSignInRequest) -> api::FinishSignInReply, NonIdempotent;
+    certify_session(CertifySessionRequest) -> api::EnrollReply, Idempotent;
+    sign_out(Empty) -> api::Empty, Idempotent;
+}
+
 fn connect_summaries(channel: BearerChannel) -> SummariesClient<BearerChannel> {
     SummariesClient::new(channel).with_limits()
 }

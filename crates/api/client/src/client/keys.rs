@@ -11,13 +11,13 @@ use crate::context::{self, Config, Context};
 
 impl Client {
     /// Gives the context the cluster's roots, and a certificate of the root that signs now. Returns false, and does nothing, if a
-    /// bearer token takes precedence over the context.
+    /// bearer token takes precedence over the context, or the context has a session.
     ///
     /// # Errors
     /// Fails if the cluster is unreachable, or the context cannot be written.
     pub async fn sync_trust(config: impl Into<Config>) -> Result<bool, ApiError> {
         let config: Config = config.into();
-        if context::access_token()?.is_some() {
+        if context::access_token()?.is_some() || context::session::Target::read(&config).is_some() {
             return Ok(false);
         }
         let (identity, servers) = Context::load(&config)?;

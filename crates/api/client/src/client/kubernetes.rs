@@ -17,7 +17,7 @@ use tonic::{Response, Status};
 use tower::ServiceExt as _;
 
 use super::Client;
-use crate::context::{self, Config, Context};
+use crate::context::{self, Config, Context, session};
 
 /// Maximum size of a response. A server stores no object of a tenth of that size.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
@@ -122,8 +122,17 @@ impl Client {
         let saved = Context::read(&config.read_dir_path()).ok().map(|saved| saved.cluster);
         let cluster = saved.filter(|name| !name.is_empty());
         let cluster = cluster.unwrap_or_else(|| "gantry".to_string());
+        let mut ca = ("certificate-authority-data", BASE64_STANDARD.encode(config.ca_pem()?));
         let credentials = match context::access_token()? {
             Some(secret) => json!({"token": secret.to_string()}),
+            None if session::Target::read(config).is_some() => {
+                let dir = session::absolute_dir(config)?;
+                ca = (
+                    "certificate-authority",
+                    dir.join(session::CA_FILE).display().to_string(),
+                );
+                json!({"tokenFile": dir.join(session::TOKEN_FILE).display().to_string()})
+            }
             None => {
                 let (identity, _) = Context::load(config)?;
                 json!({
@@ -132,11 +141,12 @@ impl Client {
                 })
             }
         };
+        let (ca_key, ca_value) = ca;
         let server = json!({
             "server": format!("https://{}", self.reachable_server().await?),
             // Every server's certificate has this name, whichever address leads to it.
             "tls-server-name": SERVER_NAME,
-            "certificate-authority-data": BASE64_STANDARD.encode(config.ca_pem()?),
+            (ca_key): ca_value,
         });
         let name = format!("{user}@{cluster}");
         Ok(json!({

@@ -3,7 +3,6 @@
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::process::Stdio;
 
 use clap::Args;
 use gantry_client::Config;
@@ -11,11 +10,11 @@ use gantry_model::ApiError;
 use gantry_web::Proxy;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::TcpListener;
-use tokio::process::Command;
 
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::output;
+use crate::workflows::browser;
 
 /// A fixed port keeps bookmarks and the browser's settings valid.
 const DEFAULT_PORT: u16 = 7680;
@@ -88,20 +87,8 @@ async fn print_links(proxy: &Proxy) {
 
 /// Other users can read the browser's command line, so it gets a link that works only for this user.
 fn open_browser(proxy: &Proxy) {
-    let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-    let desktop = variable("DISPLAY").or_else(|| variable("WAYLAND_DISPLAY"));
-    let Some(program) = variable("BROWSER").or_else(|| desktop.map(|_| "xdg-open".into())) else {
-        return output::note("There is no desktop here. From another machine, forward the port with `ssh -L`.");
-    };
-    let mut command = Command::new(&program);
-    command.arg(proxy.link(Some(rustix::process::geteuid().as_raw())));
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    // In its own process group, the browser survives Ctrl-C.
-    if let Err(error) = command.process_group(0).spawn() {
-        let program = program.to_string_lossy();
-        let reason = error.kind();
-        output::note(&format!(
-            "warning: failed to run {program}: {reason}; open the link manually"
-        ));
+    match browser::program() {
+        Some(program) => browser::open(&program, &proxy.link(Some(rustix::process::geteuid().as_raw()))),
+        None => output::note("There is no desktop here. From another machine, forward the port with `ssh -L`."),
     }
 }

@@ -49,7 +49,9 @@ pub async fn run(global: &Global, command: &Command) -> Outcome {
         Command::Renew => {
             if !Client::sync_trust(global).await? {
                 let error = ApiError::invalid("bearer token", "has no certificate to renew");
-                return Err(error.hint("unset GANTRY_ACCESS_TOKEN to use the context").into());
+                return Err(error
+                    .hint("unset GANTRY_ACCESS_TOKEN to use the context, or renew a sign-in with `gantry auth login`")
+                    .into());
             }
             output::note("the context is up to date");
         }

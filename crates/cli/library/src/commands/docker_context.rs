@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use gantry_client::{AGENT_RUN_DIR, Client, Config, Context, DOCKER_SOCKET, Engine, docker, file_error};
+use gantry_client::{AGENT_RUN_DIR, Client, Config, Context, DOCKER_SOCKET, Engine, docker, file_error, session};
 use gantry_env::{Env, System, WriteOptions, write_atomic};
 use gantry_model::{ApiError, ErrorCode, NodeId};
 use gantry_proto::api::{Empty, EngineInfo};
@@ -141,9 +141,11 @@ async fn remote(global: &Global, node: Option<&str>) -> Result<Target, ApiError>
     let dir = std::path::absolute(&dir).map_err(|error| file_error("be resolved", &dir, &error))?;
     let tls_dir = docker::save(&dir, &identity, id)?;
     let expiry = age::until(System.now(), identity.peer()?.not_after);
-    output::note(&format!(
-        "The certificate expires {expiry}; any gantry command renews it in the second half of its lifetime."
-    ));
+    let renewal = match session::Target::read(&config) {
+        Some(_) => "each `gantry auth login` renews it",
+        None => "any gantry command renews it in the second half of its lifetime",
+    };
+    output::note(&format!("The certificate expires {expiry}; {renewal}."));
     output::note(&format!(
         "A Docker context has one address. If {server} is down, run this command again; with --server NAME:PORT, a DNS name that \
          lists all servers avoids that."

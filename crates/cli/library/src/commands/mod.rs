@@ -78,7 +78,7 @@ pub enum Command {
     /// Manage roles and role bindings
     #[command(subcommand)]
     Role(role::Command),
-    /// Show your identity and permissions
+    /// Sign in and out, and show your identity and permissions
     #[command(subcommand)]
     Auth(auth::Command),
     /// Show the audit log

@@ -3,6 +3,7 @@
 pub mod access;
 pub mod attach;
 pub mod batch;
+pub mod browser;
 pub mod build;
 pub mod changes;
 pub mod containers;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use gantry_client::session::Target;
 use gantry_client::{Client, Config, Context};
 use gantry_doctor::{ServerView, Survey};
 use gantry_env::{Env, System};
@@ -21,7 +22,8 @@ const CA_TIMEOUT: Duration = Duration::from_secs(5);
 /// Fails if no server replies and one refuses the request, which is not a problem of the cluster.
 pub async fn collect(global: &Global, client: &Client, workloads: bool) -> Result<Survey, ApiError> {
     let config = Config::from(global);
-    let identity = Context::load(&config).ok();
+    // The certificate of a session is short-lived by design.
+    let identity = Context::load(&config).ok().filter(|_| Target::read(&config).is_none());
     let mut survey = ask_servers(client).await;
     // An election may be in progress, or the majority may consist of servers that the context does not know.
     if let Some(status) = survey.status().filter(|status| status.leader.is_empty()) {

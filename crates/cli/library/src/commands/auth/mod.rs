@@ -1,8 +1,11 @@
-//! `gantry auth`: shows the caller's identity and permissions.
+//! `gantry auth`: signs in and out, and shows the caller's identity and permissions.
+
+mod login;
+mod tools;
 
 use clap::{Args, Subcommand};
 use gantry_auth::{resource, verb};
-use gantry_client::Client;
+use gantry_client::{Client, Config};
 use gantry_model::resource::{Kind, WILDCARD};
 use gantry_proto::api::ReviewAccessRequest;
 use serde_json::json;
@@ -14,6 +17,10 @@ use crate::output;
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub enum Command {
+    /// Sign in with your company account, in a browser or with a device code
+    Login(login::LoginArgs),
+    /// End your session, for all programs that use it
+    Logout,
     /// Check a permission in the namespace given with -n, or else in the whole cluster
     CanI(CanIArgs),
     /// Show the current user
@@ -35,10 +42,14 @@ pub struct CanIArgs {
 
 /// Runs a `gantry auth` subcommand.
 pub async fn run(global: &Global, command: Command) -> Outcome {
-    let client = Client::open(global).await?;
     match command {
-        Command::CanI(args) => can_i(global, &client, args).await,
-        Command::Whoami => whoami(global, &client).await,
+        Command::Login(args) => login::run(global, &args).await,
+        Command::Logout => {
+            Client::sign_out(&Config::from(global)).await?;
+            Ok(output::emit("Signed out.\n")?)
+        }
+        Command::CanI(args) => can_i(global, &Client::open(global).await?, args).await,
+        Command::Whoami => whoami(global, &Client::open(global).await?).await,
     }
 }
 

@@ -31,7 +31,8 @@ const records = new Map();
 /** Storage that outlives a key rotation, which replaces the provider. */
 function adapter(model) {
   const key = (id) => `${model}:${id}`;
-  const having = (field, value) => [...records].filter(([id, record]) => id.startsWith(key("")) && record[field] === value);
+  const having = (field, value) =>
+    [...records].filter(([id, record]) => id.startsWith(key("")) && record[field] === value);
   return {
     upsert: async (id, record) => void records.set(key(id), record),
     find: async (id) => records.get(key(id)),
@@ -57,7 +58,12 @@ function createProvider() {
     clients: [
       { ...client, client_id: "gantry" },
       { ...client, client_id: "other" },
-      { ...client, client_id: "confidential", client_secret: "secret", token_endpoint_auth_method: "client_secret_basic" },
+      {
+        ...client,
+        client_id: "confidential",
+        client_secret: "secret",
+        token_endpoint_auth_method: "client_secret_basic",
+      },
     ],
     claims: { email: ["email", "email_verified"], groups: ["groups"], profile: ["name"] },
     conformIdTokenClaims: !existsSync("claims-in-id-token"),
@@ -67,7 +73,9 @@ function createProvider() {
     jwks: { keys: [{ ...privateKey.export({ format: "jwk" }), kid: randomUUID() }] },
     ttl: { IdToken: () => Number(read("id-token-seconds") ?? 3600) },
   });
-  provider.on("grant.success", ({ oidc }) => console.log(`granted ${oidc.params.grant_type} ${oidc.account.accountId}`));
+  provider.on("grant.success", ({ oidc }) =>
+    console.log(`granted ${oidc.params.grant_type} ${oidc.account.accountId}`),
+  );
   provider.on("grant.error", (_context, error) => console.log(`refused: ${error.error_detail ?? error.message}`));
   provider.on("server_error", (_context, error) => console.log(error));
   // The built-in pages import a font from the internet.

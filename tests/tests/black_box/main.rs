@@ -59,6 +59,7 @@ mod room;
 mod scaling;
 mod servers;
 mod services;
+mod sign_in;
 mod traffic;
 mod upgrade;
 mod users;

@@ -6,13 +6,17 @@ use std::path::{Path, PathBuf};
 use gantry_tests::{Cluster, ClusterSpec, Lab, binary};
 
 use crate::console::proxy::{PROXY, Proxy, add_user, on_network};
+use crate::sign_in::office::Office;
 
 const CHROMIUM: &str = "/usr/bin/chromium";
 const IMAGE: &str = "busybox:1";
 
 #[test]
 fn the_console_works_in_a_browser() {
-    run_specs(start_cluster, &["--grep-invert", "actions.spec.ts|progress.spec.ts"]);
+    run_specs(
+        start_cluster,
+        &["--grep-invert", "actions.spec.ts|progress.spec.ts|provider.spec.ts"],
+    );
 }
 
 #[test]
@@ -31,6 +35,16 @@ fn the_console_shows_the_progress_of_a_fetch() {
     run_specs(crate::preparation::start_slow_update, &["progress.spec.ts"]);
 }
 
+#[test]
+fn a_user_signs_in_through_a_provider_in_a_browser() {
+    if let Some(console) = built_console()
+        && let Some(office) = Office::start(1, 1, "--client-id gantry")
+    {
+        office.set("users/carol", "ops");
+        run_playwright(&console, &office.cluster, &["provider.spec.ts"]);
+    }
+}
+
 fn start_cluster() -> Cluster {
     let cluster = Cluster::start(ClusterSpec {
         servers: 3,
@@ -43,23 +57,36 @@ fn start_cluster() -> Cluster {
 
 /// Runs the part of the suite that these arguments of Playwright select.
 fn run_specs(start: fn() -> Cluster, selection: &[&str]) {
+    if let Some(console) = built_console() {
+        run_playwright(&console, &start(), selection);
+    }
+}
+
+/// Returns the directory of the console. Prints `SKIP` and returns `None` if its suite cannot run.
+fn built_console() -> Option<PathBuf> {
     let package = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo runs the tests"));
     let console = package.join("../control-plane/console");
     if !Path::new(CHROMIUM).exists() {
         let release = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
         if release.lines().any(|line| line == "ID=debian") {
-            return eprintln!("SKIP: {CHROMIUM} is not installed");
+            eprintln!("SKIP: {CHROMIUM} is not installed");
+        } else {
+            eprintln!("SKIP: Chromium is not packaged for this distribution");
         }
-        return eprintln!("SKIP: Chromium is not packaged for this distribution");
+        return None;
     }
     if !console.join("embed/dist").exists() {
-        return eprintln!("SKIP: the web console is not built; deploy/build-console needs Node.js");
+        eprintln!("SKIP: the web console is not built; deploy/build-console needs Node.js");
+        return None;
     }
-    let cluster = start();
-    let admin = add_user(&cluster, "alice", "cluster-admin");
-    let viewer = add_user(&cluster, "victor", "view");
-    let mut proxy = Proxy::start(&cluster, &[]);
-    let mut playwright = on_network(&cluster, "node_modules/.bin/playwright");
+    Some(console)
+}
+
+fn run_playwright(console: &Path, cluster: &Cluster, selection: &[&str]) {
+    let admin = add_user(cluster, "alice", "cluster-admin");
+    let viewer = add_user(cluster, "victor", "view");
+    let mut proxy = Proxy::start(cluster, &[]);
+    let mut playwright = on_network(cluster, "node_modules/.bin/playwright");
     playwright.arg("test").args(selection).current_dir(console).envs([
         ("CHROMIUM", CHROMIUM.to_string()),
         ("CONSOLE_URL", PROXY.to_string()),
@@ -68,7 +95,7 @@ fn run_specs(start: fn() -> Cluster, selection: &[&str]) {
         ("CONSOLE_ADMIN_TOKEN", admin),
         ("CONSOLE_VIEWER_TOKEN", viewer),
         ("CONSOLE_IMAGE", IMAGE.to_string()),
-        ("CONSOLE_KILL_LEADER", kill_leader_script(&cluster)),
+        ("CONSOLE_KILL_LEADER", kill_leader_script(cluster)),
         ("GANTRY", binary()),
     ]);
     assert!(playwright.status().expect("Playwright can be run").success());

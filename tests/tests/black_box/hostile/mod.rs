@@ -16,7 +16,7 @@ use futures::StreamExt;
 use gantry_env::{Env, System};
 use gantry_model::DurationMs;
 use gantry_model::object::Role;
-use gantry_pki::{CertificateAuthority, IDENTITY_FILE, Identity, Subject, Token, Validity};
+use gantry_pki::{AccessSecret, CertificateAuthority, IDENTITY_FILE, Identity, Subject, Token, Validity};
 use gantry_tests::{DEADLINE, binary};
 use tokio::process::{Child, Command};
 use tokio_rustls::TlsAcceptor;
@@ -125,6 +125,7 @@ impl Case {
         populate(root, admin, token);
         let mut settings = self.settings.clone();
         settings.set(&format!("outside {}/outside", root.display()));
+        settings.set(&format!("pin {}", admin.ca_digest().expect("a CA")));
         let double = Double::start(settings, tls, &root.join("tmp/agent.sock")).await;
         let before = snapshot(root);
         let status = self.finish(self.spawn(root, &double.peer.settings), &double.peer).await;
@@ -216,6 +217,10 @@ fn populate(root: &Path, admin: &Identity, token: &str) {
     let private = format!("#!/bin/sh\n# {CANARY}\n: >\"$0.ran\"\n");
     let files = [
         (identity.as_str(), admin.to_text()),
+        (
+            "home/.config/gantry/session-token",
+            AccessSecret::create(&System).to_string(),
+        ),
         ("outside/private", private),
         ("app/compose.yaml", COMPOSE_FILE.to_string()),
         ("app/Dockerfile", "FROM scratch\nCOPY site /\n".to_string()),

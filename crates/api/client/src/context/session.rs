@@ -15,7 +15,7 @@ use super::{Config, Context};
 use crate::error::file_error;
 
 /// The session's bearer token.
-pub const TOKEN_FILE: &str = "token";
+pub const TOKEN_FILE: &str = "session-token";
 
 /// The session's identity, in the layout of a registry's directory in `certs.d`.
 pub const CERTS_DIR: &str = "certs";

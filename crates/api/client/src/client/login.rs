@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_pki::{AccessSecret, CaDigest, KeyRequest};
 use gantry_proto::api::{CertifySessionRequest, Empty, FinishSignInReply};
 use gantry_rpc::{Bearer, Channels, ServerPool};
@@ -68,11 +68,9 @@ impl Client {
     /// # Errors
     /// Fails if there is none. If the cluster is unavailable, the token is kept for another attempt.
     pub async fn sign_out(config: &Config) -> Result<(), ApiError> {
-        match Self::with_session(config)?.login().sign_out(&Empty {}).await {
-            Err(error) if error.code != ErrorCode::Denied => {
-                Err(error.hint("the session may still be open; try again, or ask an admin to run `gantry sso revoke`"))
-            }
-            Ok(_) | Err(_) => session::remove_token(config),
-        }
+        let ended = Self::with_session(config)?.login().sign_out(&Empty {}).await;
+        let hint = "the session may still be open; try again, or ask an admin to run `gantry sso revoke`";
+        ended.map_err(|error| error.hint(hint))?;
+        session::remove_token(config)
     }
 }

@@ -181,7 +181,7 @@ async fn with_device_code(client: &Client, target: &Target) -> Result<FinishSign
     before_expiry(&flow, poll(client, &flow)).await?
 }
 
-/// Waits until the person has confirmed or refused the device code. An outage only slows it down.
+/// Waits until the person has confirmed or refused the device code. A failover or a busy server only slows it down.
 async fn poll(client: &Client, flow: &StartSignInReply) -> Result<FinishSignInReply, ApiError> {
     let request = FinishSignInRequest {
         provider: flow.provider.clone(),
@@ -195,7 +195,12 @@ async fn poll(client: &Client, flow: &StartSignInReply) -> Result<FinishSignInRe
             Ok(reply) if !reply.token.is_empty() => return Ok(reply),
             Ok(reply) if reply.slow_down => interval += SLOW_DOWN,
             Ok(_) => {}
-            Err(error) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {
+            Err(error)
+                if matches!(
+                    error.code,
+                    ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Exhausted
+                ) =>
+            {
                 output::note(&format!("{error}; retrying"));
                 interval += SLOW_DOWN;
             }

@@ -67,7 +67,8 @@ impl ForeignToken {
         let verified = oidc::verify(context, &provider.issuer, &self.text, &provider.client_id).await;
         let claims = verified.map_err(|error| refused(error.to_string()))?;
         IdToken::new(&state, provider, &claims).map_err(|error| {
-            refused(error.to_string()).hint("have the provider put the claim into its ID tokens, or use `gantry login`")
+            refused(error.to_string())
+                .hint("have the provider put the claim into its ID tokens, or use `gantry auth login`")
         })
     }
 
@@ -105,7 +106,7 @@ impl IdToken {
         let limit = provider.max_id_token_ttl;
         if lifetime > limit || limit.0 == 0 {
             let error = refused(format!("its lifetime of {lifetime} exceeds the limit of {limit}"));
-            return Err(error.hint("use `gantry login`, or have an admin raise --max-id-token-ttl"));
+            return Err(error.hint("use `gantry auth login`, or have an admin raise --max-id-token-ttl"));
         }
         // A recovery may have lost a revocation.
         let recovered_at = state.recovery().map(|recovery| recovery.at);

@@ -184,7 +184,7 @@ fn authenticate_sign_in(state: &State, session: &Session, now: Timestamp) -> Res
             "" => "is suspended until the provider confirms it".to_string(),
             failure => format!("is suspended until the provider confirms it: {failure}"),
         };
-        let error = ApiError::denied("session", reason).hint("wait, or sign in again with `gantry login`");
+        let error = ApiError::denied("session", reason).hint("wait, or sign in again with `gantry auth login`");
         return Err(status::unauthenticated(&error));
     }
     Ok(Identity {
@@ -320,11 +320,13 @@ pub fn revoked(state: &State, peer: &Peer) -> Status {
 /// The same error for every cause, so that it does not reveal which token ids exist.
 fn invalid_token() -> Status {
     let error = ApiError::denied("bearer token", "is invalid, expired or revoked");
-    status::unauthenticated(&error.hint("get a new one from `gantry user token`, or sign in again with `gantry login`"))
+    status::unauthenticated(
+        &error.hint("get a new one from `gantry user token`, or sign in again with `gantry auth login`"),
+    )
 }
 
 fn ended_session() -> Status {
-    status::unauthenticated(&ApiError::denied("session", "has ended").hint("sign in again with `gantry login`"))
+    status::unauthenticated(&ApiError::denied("session", "has ended").hint("sign in again with `gantry auth login`"))
 }
 
 fn invalid_account_token() -> Status {

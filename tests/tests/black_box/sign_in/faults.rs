@@ -10,7 +10,7 @@ fn an_outage_of_the_provider_suspends_sessions_but_no_admin_or_node() {
     let Some(office) = Office::start(1, 1, QUICK_RECHECK) else {
         return;
     };
-    let alice = office.hire("alice", "dev").signed_in();
+    let alice = office.add_user("alice", "dev").signed_in();
     office.set("down", "");
     alice.until(&format!("! {WHO_AM_I}"));
     office.cluster.process("server", "h1").kill();
@@ -29,10 +29,10 @@ fn a_session_and_an_unfinished_sign_in_survive_a_failover() {
     let Some(office) = Office::start(3, 0, "--client-id gantry --recheck 50s") else {
         return;
     };
-    let bob = office.hire("bob", "dev").signed_in();
+    let bob = office.add_user("bob", "dev").signed_in();
     let login = bob.start_login("--no-browser --port 8001");
     let leader = office.cluster.leader();
-    let alice = office.hire("alice", "dev").signed_in();
+    let alice = office.add_user("alice", "dev").signed_in();
     office.cluster.process("server", &leader).kill();
     alice.until("gantry secret ls");
     bob.ok(&format!("curl -fsS '{}'", bob.approve(&login.link)));
@@ -49,8 +49,8 @@ fn sessions_and_revocations_survive_a_power_cut() {
     let Some(office) = Office::start_on(lab, 1, 0, "--client-id gantry") else {
         return;
     };
-    let alice = office.hire("alice", "dev").signed_in();
-    let bob = office.hire("bob", "dev").signed_in();
+    let alice = office.add_user("alice", "dev").signed_in();
+    let bob = office.add_user("bob", "dev").signed_in();
     office.admin("sso revoke corp:bob@example.com");
     office.cluster.lab.cut_power(&["h1"]);
     let unfinished = alice.run("gantry auth logout").fails_with(1);
@@ -65,7 +65,7 @@ fn a_restore_keeps_the_provider_and_brings_back_no_revoked_session() {
     let Some(office) = Office::start(1, 0, "--client-id gantry") else {
         return;
     };
-    let alice = office.hire("alice", "dev").signed_in();
+    let alice = office.add_user("alice", "dev").signed_in();
     let backup = office.cluster.back_up();
     office.admin("sso revoke corp:alice@example.com");
     office.cluster.restore(&backup);

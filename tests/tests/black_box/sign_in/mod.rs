@@ -14,7 +14,7 @@ fn one_command_signs_in_the_cli_and_kubectl_until_the_logout() {
     let Some(office) = Office::start(1, 0, "--client-id gantry") else {
         return;
     };
-    let alice = office.hire("alice", "dev").signed_in();
+    let alice = office.add_user("alice", "dev").signed_in();
     assert_eq!(alice.ok(WHO_AM_I), ALICE);
     alice.ok("kubectl create configmap settings");
     let denied = alice.run("kubectl get configmaps -n default").fails_with(1);
@@ -33,7 +33,7 @@ fn every_client_works_across_rechecks_and_follows_the_next_sign_in() {
         return;
     };
     office.cluster.import_busybox(&["busybox:1"]);
-    let alice = office.hire("alice", "ops").signed_in();
+    let alice = office.add_user("alice", "ops").signed_in();
     alice.ok("gantry docker-context --node h2; gantry kubeconfig >printed; helm create chart");
     let registry = format!("docker://{SERVER}");
     let clients: [&str; 7] = [
@@ -70,7 +70,7 @@ fn a_device_code_signs_in_without_a_desktop_and_keeps_the_context_of_kubectl() {
     let Some(office) = Office::start(1, 0, &options) else {
         return;
     };
-    let alice = office.hire("alice", "dev");
+    let alice = office.add_user("alice", "dev");
     alice.ok("kubectl config set-context other; kubectl config use-context other");
     let login = alice.start_login(&alice.invitation());
     assert_eq!(alice.approve(&login.link), "", "a device code has no redirect");

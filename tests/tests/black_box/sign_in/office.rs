@@ -92,12 +92,12 @@ impl Office {
     }
 
     /// Creates an account at the provider.
-    pub fn hire(&self, name: &'static str, groups: &str) -> Person<'_> {
+    pub fn add_user(&self, name: &'static str, groups: &str) -> User<'_> {
         self.set(&format!("users/{name}"), groups);
         let home = self.cluster.dir().join(name);
         fs::create_dir_all(home.join("bin")).expect("created");
         std::os::unix::fs::symlink(binary(), home.join("bin/gantry")).expect("linked");
-        Person {
+        User {
             office: self,
             name,
             home,
@@ -115,13 +115,13 @@ fn fixture(name: &str) -> String {
 }
 
 /// A user of the provider, who starts with an empty home directory.
-pub struct Person<'a> {
+pub struct User<'a> {
     office: &'a Office,
     name: &'static str,
     home: PathBuf,
 }
 
-impl Person<'_> {
+impl User<'_> {
     /// Returns the command of a shell script, in which `$CA` is the path of the cluster's CA certificate.
     pub fn command(&self, script: &str) -> Command {
         let inherited = std::env::var("PATH").unwrap_or_default();

@@ -1,9 +1,9 @@
-//! The servers, codes, tokens and people that are refused.
+//! The servers, codes, tokens and users that are refused.
 
 use gantry_tests::until;
 use serde_json::{Value, json};
 
-use super::office::{Office, Person, QUICK_RECHECK, SERVER};
+use super::office::{Office, QUICK_RECHECK, SERVER, User};
 use super::{ALICE, WHO_AM_I};
 
 #[test]
@@ -11,7 +11,7 @@ fn a_sign_in_needs_the_right_ca_a_role_and_a_context_without_an_identity() {
     let Some(office) = Office::start(1, 0, "--client-id gantry") else {
         return;
     };
-    let alice = office.hire("alice", "sales");
+    let alice = office.add_user("alice", "sales");
     let refusal = |arguments: &str| alice.run(&format!("gantry auth login {arguments}")).fails_with(1);
     assert!(refusal(SERVER).contains("--ca-digest"));
     let foreign = refusal(&format!("{SERVER} --ca-digest {}", "0".repeat(52)));
@@ -28,8 +28,8 @@ fn a_forged_redirect_neither_completes_nor_ends_a_sign_in() {
     let Some(office) = Office::start(1, 0, "--client-id gantry") else {
         return;
     };
-    let alice = office.hire("alice", "dev");
-    let mallory = office.hire("mallory", "dev");
+    let alice = office.add_user("alice", "dev");
+    let mallory = office.add_user("mallory", "dev");
     let login = alice.start_login(&format!("--no-browser {}", alice.invitation()));
     let status = "curl -s -o /dev/null -w '%{http_code}'";
     assert_eq!(
@@ -43,10 +43,10 @@ fn a_forged_redirect_neither_completes_nor_ends_a_sign_in() {
 }
 
 /// Calls a route of the console's sign-in as a page of the given site.
-fn post(person: &Person<'_>, site: &str, step: &str, body: &Value) -> Value {
+fn post(user: &User<'_>, site: &str, step: &str, body: &Value) -> Value {
     let curl =
         format!("curl -sS --cacert $CA -H 'sec-fetch-site: {site}' -d '{body}' https://{SERVER}/ui/sign-in/{step}");
-    serde_json::from_str(&person.ok(&curl)).expect("the response is JSON")
+    serde_json::from_str(&user.ok(&curl)).expect("the response is JSON")
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn a_code_works_once_and_only_for_the_flow_that_has_requested_it() {
     let Some(office) = Office::start(1, 0, "--client-id gantry") else {
         return;
     };
-    let alice = office.hire("alice", "dev");
+    let alice = office.add_user("alice", "dev");
     let mut body = json!({"provider": "corp", "redirectUri": format!("https://{SERVER}/ui/sign-in/callback")});
     let flow = post(&alice, "same-origin", "start", &body);
     let other_flow = post(&alice, "same-origin", "start", &body);
@@ -88,7 +88,7 @@ fn kubectl_sends_id_tokens_until_they_expire_lose_their_key_or_are_revoked() {
     let Some(office) = Office::start(1, 0, "--client-id gantry") else {
         return;
     };
-    let alice = office.hire("alice", "dev");
+    let alice = office.add_user("alice", "dev");
     let get = |token: &str| {
         format!("kubectl -s https://{SERVER} --certificate-authority $CA --token {token} -n shop get pods")
     };
@@ -124,24 +124,24 @@ fn streams_end_for_a_user_who_is_disabled_loses_a_group_or_is_revoked() {
     let Some(office) = Office::start(1, 0, QUICK_RECHECK) else {
         return;
     };
-    let people = ["alice", "bob", "carol", "dave"].map(|name| office.hire(name, "dev").signed_in());
-    let [alice, bob, carol, dave] = &people;
+    let users = ["alice", "bob", "carol", "dave"].map(|name| office.add_user(name, "dev").signed_in());
+    let [alice, bob, carol, dave] = &users;
     dave.ok("kubectl create configmap before");
-    for person in &people {
-        person.ok("(kubectl get configmaps --watch || true; touch ended) >seen 2>&1 &");
-        person.until("grep before seen");
+    for user in &users {
+        user.ok("(kubectl get configmaps --watch || true; touch ended) >seen 2>&1 &");
+        user.until("grep before seen");
     }
     dave.until_reconfirmed();
-    for person in &people {
-        person.ok("test ! -e ended");
+    for user in &users {
+        user.ok("test ! -e ended");
     }
     office.unset("users/alice");
     office.set("users/bob", "sales");
     office.admin("sso revoke corp:carol@example.com");
     let _ = carol.run(WHO_AM_I).fails_with(1);
-    for person in [alice, bob, carol] {
-        person.until("test -e ended");
-        let _ = person.run("kubectl get configmaps").fails_with(1);
+    for user in [alice, bob, carol] {
+        user.until("test -e ended");
+        let _ = user.run("kubectl get configmaps").fails_with(1);
     }
     dave.ok("kubectl create configmap after");
     dave.until("grep after seen");

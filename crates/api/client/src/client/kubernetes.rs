@@ -127,11 +127,11 @@ impl Client {
             Some(secret) => json!({"token": secret.to_string()}),
             None if session::Target::read(config).is_some() => {
                 let dir = session::absolute_dir(config)?;
-                ca = (
-                    "certificate-authority",
-                    dir.join(session::CA_FILE).display().to_string(),
-                );
-                json!({"tokenFile": dir.join(session::TOKEN_FILE).display().to_string()})
+                let dir = dir.to_str().ok_or_else(|| {
+                    ApiError::invalid("context", "has a path that is not UTF-8, as a kubeconfig requires")
+                })?;
+                ca = ("certificate-authority", format!("{dir}/{}", session::CA_FILE));
+                json!({"tokenFile": format!("{dir}/{}", session::TOKEN_FILE)})
             }
             None => {
                 let (identity, _) = Context::load(config)?;

@@ -27,10 +27,10 @@ const CERTIFICATE_FILE: &str = "certs/client.cert";
 const KEY_FILE: &str = "certs/client.key";
 const TARGET_FILE: &str = "sign-in.json";
 
-/// Where a person signs in. The last one is the default for the next sign-in.
+/// Where a user signs in. The last one is the default for the next sign-in.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Target {
-    /// The address of a server as the person has given it, which may be the only one that this machine can reach.
+    /// The address of a server as the user has given it, which may be the only one that this machine can reach.
     pub server: String,
     /// The provider; empty for the cluster's only one.
     pub provider: String,

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use gantry_client::{Client, reply_of};
+use gantry_client::{Client, Config, reply_of};
 use gantry_env::{Env, System};
 use gantry_model::{ApiError, DurationMs, Name, Timestamp};
 use gantry_proto::api::sign_in_client::SignInClient;
@@ -152,6 +152,13 @@ async fn add(global: &Global, client: &Client, args: &AddArgs) -> Outcome {
     output::note(&format!(
         "Added provider {name}. Only people with a role can sign in: grant one with `gantry role bind ROLE --group {name}:GROUP`."
     ));
+    if let Some(root) = Config::from(global).roots()?.first()
+        && let Ok(server) = client.reachable_server().await
+    {
+        output::note(&format!(
+            "They sign in with `gantry auth login {server} --ca-digest {root}`."
+        ));
+    }
     let json = json!({ "name": name, "warnings": reply.warnings });
     Ok(output::object(global.output, name, &json, String::new)?)
 }

@@ -181,7 +181,7 @@ async fn with_device_code(client: &Client, target: &Target) -> Result<FinishSign
     before_expiry(&flow, poll(client, &flow)).await?
 }
 
-/// Waits until the person has confirmed or refused the device code. A failover or a busy server only slows it down.
+/// Waits until the user has confirmed or refused the device code. A failover or a busy server only slows it down.
 async fn poll(client: &Client, flow: &StartSignInReply) -> Result<FinishSignInReply, ApiError> {
     let request = FinishSignInRequest {
         provider: flow.provider.clone(),

@@ -103,6 +103,7 @@ pub fn method(path: &str) -> Option<Method> {
         ("gantry.api.v1.SignIn", _) => sign_in(name)?,
         ("gantry.api.v1.Summaries", _) => summary(name)?,
         ("gantry.api.v1.Cluster", _) => cluster(name)?,
+        ("gantry.api.v1.Ci", _) => ci(name)?,
         ("gantry.api.v1.Diagnostics", "Diagnose" | "GetFindings") => {
             unary(Rule::Fixed(GET, SERVERS, Scope::Cluster), Audit::Read)
         }
@@ -201,6 +202,18 @@ fn cluster(name: &str) -> Option<Method> {
         "ExportImage" => stream(Rule::Fixed(GET, IMAGES_CONTENT, Scope::Cluster), Audit::Read),
         "RemoveImage" => write(requests::remove_image),
         "SetTags" => write(requests::set_tags),
+        _ => return None,
+    })
+}
+
+fn ci(name: &str) -> Option<Method> {
+    Some(match name {
+        "AddCiRule" => unary(Rule::Fixed(CREATE, IDENTITY_PROVIDERS, Scope::Cluster), Audit::Write),
+        "ListCiRules" => unary(Rule::Fixed(LIST, IDENTITY_PROVIDERS, Scope::Cluster), Audit::Read),
+        "RemoveCiRule" => unary(Rule::Fixed(DELETE, IDENTITY_PROVIDERS, Scope::Cluster), Audit::Write),
+        "ExchangeCiToken" => unary(Rule::Public, Audit::Read),
+        // Their handlers check the caller's CI rule, or else its permission to update the namespace.
+        "OpenPreview" | "ClosePreview" => unary(Rule::User, Audit::Write),
         _ => return None,
     })
 }
@@ -333,6 +346,7 @@ mod tests {
     #[test]
     fn every_method_has_an_entry_and_only_enrollment_and_sign_in_are_public() {
         let public = [
+            "/gantry.api.v1.Ci/ExchangeCiToken",
             "/gantry.api.v1.Enrollment/Enroll",
             "/gantry.api.v1.SignIn/ListSignInOptions",
             "/gantry.api.v1.SignIn/StartSignIn",

@@ -47,7 +47,7 @@ pub async fn bind(context: &Context, request: &BindRoleRequest) -> Result<BindRo
 
 /// Selects the role of the namespace, or else the cluster role. A caller who may not read a role can bind it, but does not learn
 /// whether it exists.
-fn find_role(state: &State, call: &Call, namespace: &str, role: Name) -> Result<RoleRef, ApiError> {
+pub(super) fn find_role(state: &State, call: &Call, namespace: &str, role: Name) -> Result<RoleRef, ApiError> {
     let exists = |namespace: &str| {
         let key = ResourceKey::new(Kind::Role, namespace, role.as_str());
         let read = Attributes::of_key(verb::GET, &key);

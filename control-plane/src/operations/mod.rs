@@ -11,6 +11,7 @@ pub mod advice;
 pub mod applications;
 pub mod bindings;
 pub mod ca;
+pub mod ci;
 mod commit;
 pub mod conditions;
 pub mod consolidation;

@@ -20,6 +20,7 @@ use gantry_pki::{Identity, RetrySecret};
 use gantry_proto::api::access_server::AccessServer;
 use gantry_proto::api::backups_server::BackupsServer;
 use gantry_proto::api::capacity_server::CapacityServer;
+use gantry_proto::api::ci_server::CiServer;
 use gantry_proto::api::cluster_server::ClusterServer;
 use gantry_proto::api::diagnostics_server::DiagnosticsServer;
 use gantry_proto::api::enrollment_server::EnrollmentServer;
@@ -46,9 +47,9 @@ use tonic::service::Routes;
 use crate::agents::reverse_tunnel::{ReverseTunnelService, ServerTunnels};
 use crate::api::accounts::ServerAccounts;
 use crate::api::grpc::{
-    AccessService, BackupService, CapacityService, ClusterService, DiagnosticsService, EngineRelay, KeysService,
-    ManifestsService, NotificationsService, ResourcesService, SignInService, SummariesService, UpgradeService,
-    UsageService, with_discovery,
+    AccessService, BackupService, CapacityService, CiService, ClusterService, DiagnosticsService, EngineRelay,
+    KeysService, ManifestsService, NotificationsService, ResourcesService, SignInService, SummariesService,
+    UpgradeService, UsageService, with_discovery,
 };
 use crate::api::metrics;
 use crate::context::{Components, Context, PeerAddresses, PeerBuilds};
@@ -327,6 +328,7 @@ fn routes(
         .add_service(AccessServer::new(AccessService(context.clone())))
         .add_service(DiagnosticsServer::new(diagnostics))
         .add_service(ManifestsServer::new(manifests))
+        .add_service(CiServer::new(CiService(context.clone())))
         .add_service(UpgradeServer::new(upgrade))
         .add_service(BackupsServer::new(BackupService(context.clone())))
         .add_service(SignInServer::new(SignInService(context.clone())))

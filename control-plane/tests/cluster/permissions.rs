@@ -160,6 +160,20 @@ fn discovery(table: &mut Table) {
 }
 
 fn access(table: &mut Table) {
+    table.service = "gantry.api.v1.Ci";
+    table.add_empty("AddCiRule ListCiRules RemoveCiRule", CLUSTER_ADMINS);
+    table.add_empty("ExchangeCiToken", ALL);
+    table.add_empty("OpenPreview ClosePreview", AUTHENTICATED & !NODE);
+    table.add(
+        "ClosePreview",
+        CLUSTER_ADMINS,
+        message!(api::ClosePreviewRequest { namespace: MISSING }),
+    );
+    table.add(
+        "OpenPreview",
+        CLUSTER_ADMINS,
+        message!(api::OpenPreviewRequest { namespace: "default" }),
+    );
     table.service = "gantry.api.v1.Access";
     table.add_empty("WhoAmI", AUTHENTICATED);
     for (user, admitted) in [("", AUTHENTICATED & !NODE), (MISSING, CLUSTER_ADMINS)] {

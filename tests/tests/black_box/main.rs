@@ -6,6 +6,7 @@ mod agents;
 mod bind_mounts;
 mod builds;
 mod certificates;
+mod ci;
 mod clustered;
 mod compose;
 mod console;

@@ -3,6 +3,7 @@
 mod access;
 mod backups;
 mod capacity;
+mod ci;
 mod cluster;
 mod diagnostics;
 mod discovery;
@@ -23,6 +24,7 @@ use tonic::{Response, Status};
 pub use access::AccessService;
 pub use backups::BackupService;
 pub use capacity::CapacityService;
+pub use ci::CiService;
 pub use cluster::ClusterService;
 pub use diagnostics::DiagnosticsService;
 pub use discovery::with_discovery;

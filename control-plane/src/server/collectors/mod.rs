@@ -5,8 +5,10 @@ mod csi;
 mod deletions;
 mod garbage;
 mod nodes;
+mod previews;
 
 pub use csi::sync_csi_objects;
 pub use deletions::complete_deletions;
 pub use garbage::collect_garbage;
 pub use nodes::complete_node_writes;
+pub use previews::expire_previews;

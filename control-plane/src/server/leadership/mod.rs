@@ -21,7 +21,9 @@ use crate::leader_tasks::{
 use crate::operations::sign_in::recheck_sessions;
 use crate::recovery;
 use crate::registry::replicate_images;
-use crate::server::collectors::{collect_garbage, complete_deletions, complete_node_writes, sync_csi_objects};
+use crate::server::collectors::{
+    collect_garbage, complete_deletions, complete_node_writes, expire_previews, sync_csi_objects,
+};
 use crate::server::follow::follow_images;
 use crate::server::machines::scale_machine_pools;
 
@@ -172,6 +174,7 @@ fn start_term(context: &Arc<Context>, term: u64, mut warm_cache: WarmCache, awai
     handle.spawn(collect_garbage(context.clone()));
     handle.spawn(sync_csi_objects(context.clone()));
     handle.spawn(complete_deletions(context.clone()));
+    handle.spawn(expire_previews(context.clone()));
     handle.spawn(complete_node_writes(context.clone(), handle.clone()));
     handle.spawn(crate::api::kubernetes::check_api_services(context.clone()));
     handle.spawn(crate::api::kubernetes::poll_autoscalers(context.clone()));

@@ -26,7 +26,7 @@ mod context;
 mod engine;
 mod error;
 
-pub use client::calls::{AccessCalls, CapacityCalls, ClusterCalls, KeysCalls, LoginCalls, ResourcesCalls};
+pub use client::calls::{AccessCalls, CapacityCalls, CiCalls, ClusterCalls, KeysCalls, LoginCalls, ResourcesCalls};
 pub use client::{
     Client, EventWatch, KubernetesRequest, KubernetesResponse, Listed, ProjectDirectory, Query, Update, Watch,
     diagnose, next_message, reply_of, stream_error,

@@ -10,7 +10,7 @@ const GROUPS: [(&str, &str); 7] = [
         "Common Commands",
         "up down ps logs exec explain run build images port-forward",
     ),
-    ("Project Commands", "compose stack check plan apply delete"),
+    ("Project Commands", "compose stack check plan apply delete preview"),
     (
         "Management Commands",
         "config container context cron frontend gateway image ingress namespace network registry route secret service system volume",
@@ -21,7 +21,7 @@ const GROUPS: [(&str, &str); 7] = [
     ),
     (
         "Access Commands",
-        "audit auth docker-context kubeconfig login logout role sso user",
+        "audit auth ci docker-context kubeconfig login logout role sso user",
     ),
     (
         "Container Commands",

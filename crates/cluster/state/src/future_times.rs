@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use gantry_model::object::{BackupStatus, Node, Replica, Service};
+use gantry_model::resource::Spec;
 use gantry_model::{MaybeTime, Timestamp};
 
 use crate::{Change, Object, State};
@@ -72,7 +73,7 @@ impl State {
 /// Excludes most of the objects that are too many to be cloned.
 fn may_be_ahead(object: &Object, now: Timestamp) -> bool {
     if let Object::Resource(resource) = object {
-        return resource.metadata.created_at.is_ahead_of(now);
+        return resource.metadata.created_at.is_ahead_of(now) || resource.expiry().is_some();
     }
     object.as_replica().is_none_or(|replica| {
         let relocated_at = replica.extra.relocation.as_ref().map(|relocation| relocation.since);
@@ -96,7 +97,12 @@ fn edit_times(object: &mut Object, edit: &mut Edit<'_>) {
         Object::Status(status) => edit_all(status.conditions.iter_mut().map(|condition| &mut condition.since), edit),
         Object::Revision(revision) => edit_all([&mut revision.created_at], edit),
         Object::Release(release) => edit_all([&mut release.created_at], edit),
-        Object::Resource(resource) => edit_all([&mut resource.metadata.created_at], edit),
+        Object::Resource(resource) => {
+            edit_all([&mut resource.metadata.created_at], edit);
+            if let Spec::Namespace(settings) = &mut resource.spec {
+                edit_all(settings.expiry.as_mut().map(|expiry| &mut expiry.renewed_at), edit);
+            }
+        }
         Object::Volume(volume) | Object::RecoverableVolume(volume) => {
             edit_all(volume.created_at.iter_mut().chain(&mut volume.deleted_at), edit);
             if let Some(status) = &mut volume.backup {

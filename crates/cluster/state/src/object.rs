@@ -3,6 +3,7 @@
 use std::fmt;
 use std::ops::RangeInclusive;
 
+use gantry_model::ci::CiRule;
 use gantry_model::csi::CsiAttachment;
 use gantry_model::notification::NotificationChannel;
 use gantry_model::object::{
@@ -132,6 +133,12 @@ impl From<Provider> for Object {
     }
 }
 
+impl From<CiRule> for Object {
+    fn from(rule: CiRule) -> Self {
+        Self::SignIn(Box::new(SignInObject::CiRule(rule)))
+    }
+}
+
 impl From<Session> for Object {
     fn from(session: Session) -> Self {
         Self::SignIn(Box::new(SignInObject::Session(session)))
@@ -143,6 +150,8 @@ impl From<Session> for Object {
 pub enum SignInObject {
     /// A provider.
     Provider(Provider),
+    /// A rule for CI jobs.
+    CiRule(CiRule),
     /// A session.
     Session(Session),
 }
@@ -214,6 +223,8 @@ pub enum Key {
 pub enum SignInKey {
     /// A provider, by name.
     Provider(String),
+    /// A rule for CI jobs, by name.
+    CiRule(String),
     /// A session.
     Session(TokenId),
 }
@@ -373,6 +384,7 @@ impl Object {
             Self::Token(token) => Key::Token(token.id),
             Self::SignIn(object) => Key::SignIn(match object.as_ref() {
                 SignInObject::Provider(provider) => SignInKey::Provider(provider.name.to_string()),
+                SignInObject::CiRule(rule) => SignInKey::CiRule(rule.name.to_string()),
                 SignInObject::Session(session) => SignInKey::Session(session.id),
             }),
             Self::Channel(channel) => Key::Channel(channel.name.to_string()),
@@ -459,6 +471,7 @@ impl fmt::Display for Key {
             Self::Tag(reference) => write!(formatter, "tag {reference}"),
             Self::Token(id) => write!(formatter, "token {id}"),
             Self::SignIn(SignInKey::Provider(name)) => write!(formatter, "provider {name}"),
+            Self::SignIn(SignInKey::CiRule(name)) => write!(formatter, "CI rule {name}"),
             Self::SignIn(SignInKey::Session(id)) => write!(formatter, "session {id}"),
             Self::Channel(name) => write!(formatter, "notification channel {name}"),
             Self::Registry(key) => key.fmt(formatter),

@@ -1,5 +1,6 @@
 //! State queries for providers and sessions.
 
+use gantry_model::ci::CiRule;
 use gantry_model::sign_in::{Provider, Session};
 use gantry_model::{Name, Timestamp, TokenId};
 
@@ -20,6 +21,17 @@ impl State {
                     return None;
                 };
                 Some(provider)
+            })
+    }
+
+    /// All rules for CI jobs, by name.
+    pub fn ci_rules(&self) -> impl Iterator<Item = &CiRule> {
+        self.sign_in_objects(SignInKey::CiRule(String::new()))
+            .map_while(|object| {
+                let SignInObject::CiRule(rule) = object else {
+                    return None;
+                };
+                Some(rule)
             })
     }
 

@@ -14,6 +14,7 @@ mod boxed_or_default;
 pub mod build;
 mod bytes64;
 mod change_detail;
+pub mod ci;
 pub mod claim_volumes;
 pub mod cloud_init;
 pub mod cluster_network;

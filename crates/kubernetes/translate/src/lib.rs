@@ -34,6 +34,7 @@ pub mod pod;
 mod pod_template;
 mod policy;
 pub mod polled_autoscalers;
+pub mod previews;
 mod priority;
 mod provided;
 pub mod rbac;

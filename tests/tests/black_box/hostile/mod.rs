@@ -161,6 +161,7 @@ impl Case {
             .env("TMPDIR", root.join("tmp"))
             .env("XDG_CACHE_HOME", root.join("tmp"))
             .env("PATH", root.join("tmp"))
+            .env("GANTRY_ID_TOKEN", "token")
             .env("GANTRY_SERVER", settings.value("server"))
             .env("GANTRY_AGENT_SOCKET", root.join("tmp/agent.sock"))
             .stdin(Stdio::null())

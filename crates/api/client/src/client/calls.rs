@@ -4,6 +4,7 @@ use gantry_model::ApiError;
 use gantry_proto::api;
 use gantry_proto::api::access_client::AccessClient;
 use gantry_proto::api::capacity_client::CapacityClient;
+use gantry_proto::api::ci_client::CiClient;
 use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_proto::api::keys_client::KeysClient;
 use gantry_proto::api::resources_client::ResourcesClient;
@@ -51,6 +52,21 @@ macro_rules! calls {
             )*
         }
     };
+}
+
+fn connect_ci(channel: BearerChannel) -> CiClient<BearerChannel> {
+    CiClient::new(channel)
+}
+
+calls! {
+    ci: CiCalls, connect_ci;
+    add_ci_rule(AddCiRuleRequest) -> api::Empty, NonIdempotent;
+    list_ci_rules(Empty) -> api::ListCiRulesReply, Idempotent;
+    remove_ci_rule(RemoveCiRuleRequest) -> api::Empty, NonIdempotent;
+    // A repetition is refused if the first attempt has succeeded.
+    exchange_ci_token(ExchangeCiTokenRequest) -> api::ExchangeCiTokenReply, Idempotent;
+    open_preview(OpenPreviewRequest) -> api::OpenPreviewReply, Idempotent;
+    close_preview(ClosePreviewRequest) -> api::Empty, Idempotent;
 }
 
 fn connect_cluster(channel: BearerChannel) -> ClusterClient<BearerChannel> {

@@ -12,6 +12,7 @@ mod macros;
 mod assignment;
 mod build;
 mod change_detail;
+mod ci;
 mod container;
 mod csi;
 mod environment;

@@ -9,8 +9,8 @@ use std::str::FromStr;
 use gantry_model::audit::{AuditOutcome, AuditRecord};
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::resource::{
-    AccessTokenSpec, Isolation, Kind, NamespaceSpec, ObjectMeta, OwnerKind, OwnerReference, PodSecurityLevel, Quota,
-    Resource, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec, Subject, UserRef, UserSpec,
+    AccessTokenSpec, Expiry, Isolation, Kind, NamespaceSpec, ObjectMeta, OwnerKind, OwnerReference, PodSecurityLevel,
+    Quota, Resource, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec, Subject, UserRef, UserSpec,
 };
 use gantry_model::{ApiError, ByteSize, MilliCpu, Name, Timestamp, Uid};
 
@@ -21,6 +21,7 @@ enumeration! { AuditOutcome => api::AuditOutcome { Allowed, Failed, Denied } }
 enumeration! { PodSecurityLevel => api::PodSecurityLevel { Privileged, Baseline, Restricted } }
 
 message! { AuditRecord => api::AuditRecord }
+message! { Expiry => api::NamespaceExpiry }
 message! { Isolation => api::Isolation }
 message! { Quota => api::Quota }
 message! { RoleSpec => api::Role }
@@ -34,11 +35,13 @@ impl Convert<api::Namespace> for NamespaceSpec {
             pod_security,
             allows_link_local,
             isolation,
+            expiry,
         } = self;
         api::Namespace {
             pod_security: Convert::to_proto(pod_security),
             allows_link_local: *allows_link_local,
             isolation: Convert::to_proto(isolation),
+            expiry: Convert::to_proto(expiry),
             quota: None,
             other_limits: Vec::new(),
         }
@@ -49,6 +52,7 @@ impl Convert<api::Namespace> for NamespaceSpec {
             pod_security: field("pod_security", message.pod_security)?,
             allows_link_local: message.allows_link_local,
             isolation: field("isolation", message.isolation)?,
+            expiry: field("expiry", message.expiry)?,
         })
     }
 }
@@ -350,6 +354,11 @@ mod tests {
             Spec::Namespace(NamespaceSpec {
                 allows_link_local: true,
                 isolation: Some(Isolation::default()),
+                expiry: Some(Box::new(Expiry {
+                    lifetime: Expiry::LIFETIME_DEFAULT,
+                    renewed_at: Timestamp(1),
+                    rule: Some(name("pulls")),
+                })),
                 pod_security: Some(PodSecurityLevel::Restricted),
             }),
             Spec::User(UserSpec {

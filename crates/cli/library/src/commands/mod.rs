@@ -6,6 +6,7 @@ pub mod audit;
 pub mod auth;
 pub mod build;
 pub mod check;
+pub mod ci;
 pub mod cluster;
 pub mod compose;
 pub mod console;
@@ -30,6 +31,7 @@ pub mod node;
 pub mod notify;
 pub mod plan;
 pub mod port_forward;
+pub mod preview;
 pub mod ps;
 pub mod registry;
 pub mod role;
@@ -78,6 +80,9 @@ pub enum Command {
     /// Manage roles and role bindings
     #[command(subcommand)]
     Role(role::Command),
+    /// Manage the access of CI jobs
+    #[command(subcommand)]
+    Ci(ci::Command),
     /// Sign in and out, and show your identity and permissions
     #[command(subcommand)]
     Auth(auth::Command),
@@ -104,6 +109,9 @@ pub enum Command {
     Up(Box<compose::ShortUpArgs>),
     /// Stop and remove a project's services (alias for `gantry compose down`)
     Down(Box<compose::ShortDownArgs>),
+    /// Manage previews, which are namespaces that expire
+    #[command(subcommand)]
+    Preview(preview::Command),
     /// Manage stacks, as in Docker Swarm
     #[command(subcommand)]
     Stack(stack::Command),
@@ -193,6 +201,7 @@ impl Command {
             | Self::Down(_)
             | Self::Namespace(_)
             | Self::User(user::Command::Add(_))
+            | Self::Ci(ci::Command::Add(_))
             | Self::Role(_)
             | Self::Auth(auth::Command::CanI(_)) => true,
             Self::Container(container::Command::Verb(verb)) | Self::ContainerVerb(verb) => verb.accepts_replicas(),
@@ -280,6 +289,8 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
         Command::Compose(args) => compose::run(global, *args).await,
         Command::Up(args) => compose::run(global, (*args).into()).await,
         Command::Down(args) => compose::run(global, (*args).into()).await,
+        Command::Ci(command) => ci::run(global, command).await,
+        Command::Preview(command) => preview::run(global, command).await,
         Command::Stack(command) => stack::run(global, &command).await,
         Command::Ingress(command) => ingress::run(global, command).await,
         Command::Namespace(command) => namespace::run(global, command).await,

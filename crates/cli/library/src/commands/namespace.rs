@@ -3,6 +3,7 @@
 use clap::{Args, Subcommand, ValueEnum};
 use gantry_auth::verb;
 use gantry_client::Client;
+use gantry_env::{Env, System};
 use gantry_model::net::AddressRange;
 use gantry_model::resource::{
     ANNOTATION_PRIVILEGED_FOR, Isolation, Kind, NamespaceSpec, PodSecurityLevel, Quota, Resource, Spec,
@@ -14,6 +15,7 @@ use gantry_proto::api::{self, NamespaceSummary};
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::output::Table;
+use crate::output::age::until;
 use crate::value_error::ValueError;
 use crate::workflows::access::warn_of_host_access;
 
@@ -90,6 +92,7 @@ enum Setting {
     Ports,
     AllowedAddresses,
     AllowedNamespaces,
+    Expiry,
 }
 
 /// Parses a node's name, a constraint, or `*`.
@@ -131,6 +134,7 @@ impl UpdateArgs {
                 Setting::MaxMemory => quota.memory = None,
                 Setting::AllowLinkLocal => spec.allows_link_local = false,
                 Setting::Isolated => spec.isolation = None,
+                Setting::Expiry => spec.expiry = None,
                 Setting::Nodes => spec.isolation.iter_mut().for_each(|given| given.nodes.clear()),
                 Setting::Hosts => spec.isolation.iter_mut().for_each(|given| given.hosts.clear()),
                 Setting::Ports => spec.isolation.iter_mut().for_each(|given| given.ports.clear()),
@@ -295,6 +299,7 @@ fn show(global: &Global, message: &api::Resource) -> Outcome {
         pod_security,
         allows_link_local,
         isolation,
+        expiry,
     }) = &resource.spec
     else {
         return Err(ApiError::internal(resource.key().to_string(), "is not a namespace").into());
@@ -311,6 +316,7 @@ fn show(global: &Global, message: &api::Resource) -> Outcome {
         "privileged_for": cause,
         "allows_link_local": allows_link_local,
         "isolation": isolation,
+        "expiry": expiry,
         "quota": {
             "services": quota.services, "replicas": quota.replicas,
             "cpu_millis": quota.cpu.map(|cpu| cpu.0), "memory_bytes": quota.memory.map(|memory| memory.0),
@@ -334,6 +340,12 @@ fn show(global: &Global, message: &api::Resource) -> Outcome {
             ("  addresses", Some(listed(&isolation.allowed_addresses))),
             ("  namespaces", Some(listed(&isolation.allowed_namespaces))),
         ]);
+    }
+    if let Some(expiry) = expiry {
+        settings.push((
+            "expires",
+            Some(until(System.now(), expiry.renewed_at.after(expiry.lifetime))),
+        ));
     }
     settings.extend(limits.iter().map(|limit| ("limit", Some(describe_limit(limit)))));
     let line = |(key, value): (&str, Option<String>)| format!("{key:<14}{}\n", value.as_deref().unwrap_or("not set"));

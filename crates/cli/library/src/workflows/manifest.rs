@@ -56,6 +56,14 @@ impl ManifestArgs {
         }
     }
 
+    /// Returns the same selection under another project name.
+    pub fn with_project_name(&self, name: &str) -> Self {
+        Self {
+            project_name: Some(name.to_string()),
+            ..self.clone()
+        }
+    }
+
     /// Returns whether any file was given with `--file`.
     pub const fn has_files(&self) -> bool {
         !self.files.is_empty()

@@ -68,6 +68,11 @@ fn create_as(state: &State, env: &dyn Env, requested: &Resource, uid: Uid) -> Re
     let key = requested.key();
     frontends::reject_derived(requested)?;
     validate(requested)?;
+    // The namespace may exist without stored settings.
+    if requested.expiry().is_some() {
+        let error = ApiError::invalid(key.to_string(), "namespace.expiry: cannot be written directly");
+        return Err(error.hint("create the namespace with `gantry preview create`"));
+    }
     let is_declared = key.kind == Kind::Network && !networks::members(state, &key.name).is_empty();
     if state.resource(&key).is_some() || is_declared {
         return Err(ApiError::new(
@@ -163,7 +168,11 @@ pub fn delete(state: &State, env: &dyn Env, key: &ResourceKey, version: u64) -> 
     let mut admitted = remove_unused(state, env, stored.clone())?;
     if key.kind == Kind::User {
         revoke_credentials(state, &user_ref(&admitted.resource), &mut admitted.transaction);
-        remove_from_bindings(state, &admitted.resource.metadata.name, &mut admitted.transaction);
+        remove_from_bindings(
+            state,
+            admitted.resource.metadata.name.as_str(),
+            &mut admitted.transaction,
+        );
     }
     Ok(admitted)
 }
@@ -444,7 +453,7 @@ fn revoke_credentials(state: &State, user: &UserRef, transaction: &mut Transacti
 }
 
 /// Keeps a later user of the same name from inheriting the grants.
-fn remove_from_bindings(state: &State, user: &Name, transaction: &mut Transaction) {
+pub fn remove_from_bindings(state: &State, user: &str, transaction: &mut Transaction) {
     let subject = Subject::User(user.to_string());
     for stored in state.resources(Kind::RoleBinding) {
         if let Spec::RoleBinding(binding) = &stored.spec

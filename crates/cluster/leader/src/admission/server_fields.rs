@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use gantry_model::net::{AddressRange, Cidr, Ipv4Net, LinkName};
 use gantry_model::resource::*;
 use gantry_model::spec::*;
-use gantry_model::{BoxedOrDefault, ByteSize, Bytes64, DurationMs, Name, StaticDefault, Text, Uid};
+use gantry_model::{BoxedOrDefault, ByteSize, Bytes64, DurationMs, Name, StaticDefault, Text, Timestamp, Uid};
 
 pub(super) trait Classified {
     /// Resets the fields that only the server writes to their defaults, at any depth.
@@ -108,6 +108,8 @@ structs! {
     Cors { client: origins methods headers exposed_headers allows_credentials max_age; }
     ErrorPage { client: statuses html backend path status relays_status; }
     DirectResponse { client: status body content_type; }
+    // Validation refuses any but the stored one.
+    Expiry { client: lifetime renewed_at rule; }
     Filters {
         client: fixed_response requires_https https_status has_legacy_get_statuses url_redirects redirect rewrite_host
             prefers_https wants_default_certificate
@@ -131,7 +133,7 @@ structs! {
     Listener { client: name port protocol host certificates client_validation; }
     Maintenance { client: host allow retry_after html; }
     Mirror { client: backend numerator denominator; }
-    NamespaceSpec { client: pod_security allows_link_local isolation; }
+    NamespaceSpec { client: pod_security allows_link_local isolation expiry; }
     OwnerReference { client: kind name uid; }
     PortMapping { client: name protocol port target target_name; }
     PortSpec { client: target published published_last protocol mode host_ip interface name; }
@@ -174,7 +176,7 @@ enums_without_fields! {
 values! {
     bool, u16, u32, u64, String, (String, String), IpAddr, Ipv4Addr, BTreeSet<u16>, BTreeSet<Ipv4Addr>,
     AddressRange, ByteSize, Bytes64, Cidr, Constraint, DataEntries, DurationMs, HostPattern, Ipv4Net, LinkName,
-    Name, PathPattern, PolicyPorts, Text, Uid,
+    Name, PathPattern, PolicyPorts, Text, Timestamp, Uid,
 }
 
 impl Classified for Spec {

@@ -548,7 +548,12 @@ pub fn objects() -> Vec<Object> {
     objects
 }
 
-fn sign_in() -> [Object; 3] {
+fn sign_in() -> [Object; 4] {
+    let rule = json!({ "CiRule": {
+        "name": "pulls", "platform": "github", "issuer": { "url": "https://ci.example.com" }, "audience": "shop", "session_ttl": 900_000,
+        "conditions": [{ "claim": "repository_id", "value": "42" }], "used": { "latest": [[AT, 7]], "recorded_since": AT },
+        "previews": { "prefix": "pr-", "domain": "example.com", "lifetime": 900_000, "count_max": 20, "template": "shop" },
+    }});
     let provider = json!({ "Provider": {
         "name": "corp", "issuer": { "url": "https://id.example.com", "ca_pem": "PEM" }, "client_id": "gantry", "client_secret": "cHc=",
         "username_claim": "email", "groups_claim": "groups", "scopes": ["openid"], "recheck": 300_000, "session_ttl": 900_000,
@@ -563,6 +568,7 @@ fn sign_in() -> [Object; 3] {
     };
     let objects = [
         provider,
+        rule,
         session(1, json!({ "refresh": "cHc=" })),
         session(2, json!({ "access": "cHc=" })),
     ];

@@ -38,8 +38,8 @@ pub use isolation::{IsolatedNamespaces, Isolation};
 pub use limit_range::{RangeViolation, ResourceRange};
 pub use meta::{ObjectMeta, OwnerKind, OwnerReference, RecordMeta};
 pub use namespace::{
-    ANNOTATION_PRIVILEGED_FOR, LABEL_NAMESPACE_NAME, NAMESPACE_IMAGE_PREFIX, NamespaceSpec, PodSecurityLevel, Quota,
-    image_namespace,
+    ANNOTATION_PRIVILEGED_FOR, Expiry, LABEL_NAMESPACE_NAME, NAMESPACE_IMAGE_PREFIX, NamespaceSpec, PodSecurityLevel,
+    Quota, image_namespace,
 };
 pub use network::{ClusterNetwork, NetworkStatus};
 pub use network_policy::{NetworkPolicy, NetworkPolicyError, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicyRule};
@@ -200,6 +200,15 @@ impl Resource {
     pub fn is_derived(&self) -> bool {
         let is_source = |owner: &OwnerReference| matches!(&owner.kind, OwnerKind::Generic(source) if source.group.as_str() == GATEWAY_API_GROUP);
         matches!(self.kind(), Kind::Route | Kind::Gateway) && self.metadata.owners.iter().any(is_source)
+    }
+
+    /// Returns the expiry of a namespace that has one.
+    #[must_use]
+    pub fn expiry(&self) -> Option<&Expiry> {
+        let Spec::Namespace(settings) = &self.spec else {
+            return None;
+        };
+        settings.expiry.as_deref()
     }
 
     /// Returns the content of a config or secret.

@@ -1,12 +1,13 @@
 //! The settings of a namespace. A namespace without a stored resource has the default settings.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
 use super::Isolation;
-use crate::{ByteSize, KeywordError, MilliCpu};
+use crate::{ByteSize, DurationMs, KeywordError, MilliCpu, Name, Timestamp};
 
 /// The start of the image references that belong to a namespace, as in `gantry.local/team/web:v1`.
 pub const NAMESPACE_IMAGE_PREFIX: &str = "gantry.local/";
@@ -38,6 +39,31 @@ pub struct NamespaceSpec {
     /// Set if the namespace is isolated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub isolation: Option<Isolation>,
+    /// Set if the namespace is a preview. A write of the settings can keep or remove it, but neither add nor change it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expiry: Option<Box<Expiry>>,
+}
+
+/// When a namespace is deleted, with its volumes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Expiry {
+    /// How long it exists after `renewed_at`.
+    pub lifetime: DurationMs,
+    /// When it was created or last renewed.
+    pub renewed_at: Timestamp,
+    /// The CI rule whose job has created it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rule: Option<Name>,
+}
+
+impl Expiry {
+    /// The default lifetime, which covers a weekend.
+    pub const LIFETIME_DEFAULT: DurationMs = DurationMs::secs(3 * 24 * 3600);
+    /// The valid lifetimes.
+    pub const LIFETIMES: RangeInclusive<DurationMs> = DurationMs::secs(1)..=DurationMs::secs(90 * 24 * 3600);
+    /// Maximum number of namespaces with an expiry: a tenth of those that a cluster can store.
+    pub const NAMESPACES_MAX: u32 = 1000;
 }
 
 /// A level of the Kubernetes Pod Security Standards, ordered from the most permissive to the strictest.

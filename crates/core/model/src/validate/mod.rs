@@ -6,6 +6,7 @@
 
 mod application;
 mod behavior;
+mod ci;
 mod container;
 mod csi;
 mod csi_report;

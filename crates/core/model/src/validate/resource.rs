@@ -66,6 +66,11 @@ impl Resource {
                     .reject_with("is immutable", "delete the resource and create it again");
             };
             match (&self.spec, &stored.spec) {
+                (Spec::Namespace(new), Spec::Namespace(old)) if new.expiry.is_some() && new.expiry != old.expiry => {
+                    root.key("namespace")
+                        .key("expiry")
+                        .reject("can only be kept or removed");
+                }
                 (Spec::RoleBinding(new), Spec::RoleBinding(old)) if new.role != old.role => {
                     immutable("role_binding", "role")
                 }

@@ -36,6 +36,7 @@ mod ownership;
 mod placement;
 mod pod_metadata;
 mod pod_status;
+mod previews;
 mod quota_admission;
 mod quotas;
 mod roles;

@@ -166,17 +166,19 @@ pub async fn localize(
     known.registries = cluster_registries(client, application).await?;
     let has_builds = sources.values().any(|source| source.build.is_some());
     if !client.is_allowed(verb::UPDATE, resource::IMAGES).await?
-        || (has_builds && is_isolated(client, &application.namespace).await?)
+        || (has_builds && owns_its_builds(client, &application.namespace).await?)
     {
         confine_to_namespace(application, sources, &known, args);
     }
     Ok(known)
 }
 
-/// Returns whether a namespace is isolated. Its builds must then belong to it, also if an administrator starts them.
-async fn is_isolated(client: &Client, namespace: &Name) -> Result<bool, ApiError> {
+/// Returns whether a namespace is isolated or a preview. Its builds must then belong to it, also if an administrator starts them.
+async fn owns_its_builds(client: &Client, namespace: &Name) -> Result<bool, ApiError> {
     match client.get_resource(Kind::Namespace, "", namespace.as_str()).await {
-        Ok(stored) => Ok(stored.is_some_and(|(resource, _)| resource.isolation().is_some())),
+        Ok(stored) => {
+            Ok(stored.is_some_and(|(resource, _)| resource.isolation().is_some() || resource.expiry().is_some()))
+        }
         // A custom role need not allow reading namespaces.
         Err(error) if error.code == gantry_model::ErrorCode::Denied => Ok(false),
         Err(error) => Err(error),

@@ -304,6 +304,10 @@ impl Cluster {
         Ok(())
     }
 
+    pub const fn env(&self) -> &Seeded {
+        &self.env
+    }
+
     pub fn now(&self) -> Timestamp {
         self.env.now()
     }

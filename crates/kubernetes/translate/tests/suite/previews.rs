@@ -1,0 +1,175 @@
+//! Namespaces that expire: who can get one, and what its end deletes.
+
+use gantry_env::ClockHistory;
+use gantry_kube_translate::{namespaces, native_quota, previews};
+use gantry_leader::admission::{self, DeleteScope, resources};
+use gantry_model::ci::{CiRule, UsedTokens};
+use gantry_model::object::Recovery;
+use gantry_model::resource::{Kind, Quota, Resource, ResourceKey};
+use gantry_model::spec::{ServiceSpec, VolumeSpec};
+use gantry_model::{ApiError, DurationMs, Name, Timestamp};
+use gantry_state::Object;
+use serde_json::{from_value, json};
+
+use crate::cluster::Cluster;
+
+const HOUR: DurationMs = DurationMs::secs(3600);
+
+fn name(text: &str) -> Name {
+    Name::new(text).expect("a valid name")
+}
+
+fn rule(name: &str) -> CiRule {
+    let previews = json!({"prefix": "pr-", "domain": "example.com", "lifetime": HOUR, "count_max": 2});
+    let rule = json!({
+        "name": name, "platform": "github", "issuer": {"url": "https://example.com"}, "audience": name, "conditions": [],
+        "session_ttl": HOUR, "previews": previews, "used": UsedTokens::default(),
+    });
+    from_value(rule).expect("a valid rule")
+}
+
+fn open(cluster: &mut Cluster, namespace: &str, rule: &CiRule) -> Result<(), ApiError> {
+    let transaction = previews::open(cluster.state(), cluster.env(), &name(namespace), Some(rule), HOUR)?;
+    cluster.commit_natively(transaction)
+}
+
+fn stored(cluster: &Cluster, namespace: &str) -> Resource {
+    let found = cluster
+        .state()
+        .resource(&ResourceKey::new(Kind::Namespace, "", namespace));
+    found.expect("the namespace is stored").clone()
+}
+
+/// Deploys a service with a volume of the same name.
+fn deploy(cluster: &mut Cluster, namespace: &str, service: &str) {
+    let mount =
+        json!({"target": "/data", "type": "volume", "name": service, "node_name": format!("{namespace}_{service}")});
+    let mut spec = ServiceSpec::default();
+    let container = &mut spec.template.first_mut().spec;
+    container.image = "app:v1".to_string();
+    container.mounts.push(from_value(mount).expect("a valid mount"));
+    let mut application = admission::application_of(cluster.state(), &name(namespace), &name(service), &spec);
+    application.volumes.insert(name(service), VolumeSpec::default());
+    let decision = admission::apply(cluster.state(), cluster.env(), &application, false).expect("a valid service");
+    cluster.submit(&decision.transaction);
+}
+
+fn take_down(cluster: &mut Cluster, namespace: &str) {
+    let decision = admission::delete(cluster.state(), cluster.env(), &name(namespace), &DeleteScope::All);
+    cluster.submit(&decision.expect("the services can be deleted").transaction);
+}
+
+/// Returns a history in which the wall clock has advanced by an hour, and the monotonic clock by `elapsed`.
+fn hour_after(start: Timestamp, elapsed: DurationMs) -> ClockHistory {
+    let mut history = ClockHistory::default();
+    history.observe(start, DurationMs(0));
+    history.observe(start.after(HOUR), elapsed);
+    history
+}
+
+#[test]
+fn a_job_takes_over_no_namespace() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Namespace/pr-stored", "{}");
+    deploy(&mut cluster, "pr-implicit", "db");
+    deploy(&mut cluster, "pr-down", "db");
+    take_down(&mut cluster, "pr-down");
+    open(&mut cluster, "pr-other", &rule("other")).unwrap();
+    for (namespace, reason) in [
+        ("pr-stored", "without an expiry"),
+        ("pr-implicit", "without an expiry"),
+        ("pr-down", "pr-down_db"),
+        ("pr-other", "not created by this"),
+        ("pr-a_b", "DNS label"),
+        ("shop", "start with pr-"),
+    ] {
+        let error = open(&mut cluster, namespace, &rule("pulls")).unwrap_err();
+        assert!(error.reason.contains(reason), "{namespace}: {error}");
+        let closed = previews::close(cluster.state(), cluster.env(), &name(namespace), Some(&rule("pulls")));
+        assert!(
+            closed.ok().is_none_or(|transaction| transaction.ops.is_empty()),
+            "{namespace}"
+        );
+    }
+}
+
+#[test]
+fn no_write_of_settings_adds_an_expiry_and_kubectl_keeps_one() {
+    let mut cluster = Cluster::new();
+    open(&mut cluster, "pr-1", &rule("pulls")).unwrap();
+    cluster.apply("Namespace/pr-1", "metadata: {labels: {team: shop}}");
+    cluster.apply("Namespace/shop", "{}");
+    let expiring = stored(&cluster, "pr-1").spec;
+    let settings = |namespace: &str| Resource::new(None, name(namespace), expiring.clone());
+    let created = resources::create(cluster.state(), cluster.env(), &settings("default"));
+    let updated = resources::update(cluster.state(), cluster.env(), &settings("shop"), 0);
+    for result in [created, updated] {
+        assert!(result.unwrap_err().to_string().contains("expiry"));
+    }
+}
+
+#[test]
+fn a_rule_limits_the_number_lifetime_and_quota_of_its_previews() {
+    let mut cluster = Cluster::new();
+    let quota = Quota {
+        replicas: Some(3),
+        ..Quota::default()
+    };
+    cluster.set_native_quota(quota).unwrap();
+    let mut rule = rule("pulls");
+    rule.previews.as_mut().unwrap().template = Some(name("default"));
+    for namespace in ["pr-1", "pr-2", "pr-1"] {
+        open(&mut cluster, namespace, &rule).unwrap();
+        assert_eq!(native_quota::read(cluster.state(), &name(namespace)), quota);
+    }
+    assert!(
+        open(&mut cluster, "pr-3", &rule)
+            .unwrap_err()
+            .reason
+            .contains("limit of 2")
+    );
+    assert!(previews::open(cluster.state(), cluster.env(), &name("pr-1"), Some(&rule), HOUR + HOUR).is_err());
+}
+
+#[test]
+fn a_clock_jump_a_renewal_or_a_restore_postpones_the_expiry() {
+    let mut cluster = Cluster::new();
+    for namespace in ["pr-1", "pr-2"] {
+        open(&mut cluster, namespace, &rule("pulls")).unwrap();
+    }
+    let passed = hour_after(cluster.now(), HOUR);
+    let jumped = hour_after(cluster.now(), DurationMs::secs(1));
+    cluster.skip(60);
+    open(&mut cluster, "pr-2", &rule("pulls")).unwrap();
+    assert!(!previews::is_due(cluster.state(), &passed, &stored(&cluster, "pr-2")));
+    let preview = stored(&cluster, "pr-1");
+    assert!(previews::is_due(cluster.state(), &passed, &preview));
+    assert!(!previews::is_due(cluster.state(), &jumped, &preview));
+    let mut restored = cluster.state().cluster().unwrap().clone();
+    restored.recovery = Some(Recovery {
+        at: cluster.now(),
+        former_servers: Vec::new(),
+        hold: None,
+        is_reconciled: true,
+    });
+    cluster.store([Object::from(restored)]);
+    assert!(!previews::is_due(cluster.state(), &passed, &preview));
+}
+
+#[test]
+fn an_expiry_deletes_the_volumes_of_all_its_deployments_and_no_others() {
+    let mut cluster = Cluster::new();
+    open(&mut cluster, "pr-1", &rule("pulls")).unwrap();
+    for namespace in ["pr-1", "pr-1_eu"] {
+        deploy(&mut cluster, namespace, "old");
+        take_down(&mut cluster, namespace);
+    }
+    deploy(&mut cluster, "pr-1", "db");
+    assert_eq!(cluster.state().volumes("").count(), 3);
+    let history = hour_after(cluster.now(), HOUR);
+    let transaction = previews::expire(cluster.state(), cluster.env(), &history, &name("pr-1")).unwrap();
+    cluster.submit(&transaction);
+    assert!(!namespaces::exists(cluster.state(), "pr-1"));
+    let kept = cluster.state().volumes("").map(|record| record.name.as_str());
+    assert_eq!(kept.collect::<Vec<_>>(), ["pr-1_eu_old"]);
+}

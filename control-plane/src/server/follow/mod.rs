@@ -201,7 +201,8 @@ async fn conclude_updates(context: &Context, term: &TermHandle, mut services: BT
             Some(group) => group.conclude(context.env.as_ref()),
             None => Ok(Transaction::new(context.env.now(), Vec::new()).into()),
         };
-        if let Err(error) = context.commit(decide).await {
+        // Like the rollback of a failed rollout, this returns to what was admitted before, which no newer policy may prevent.
+        if let Err(error) = context.commit_unchecked(decide).await {
             term.record_image_check(
                 id,
                 context.env.now(),

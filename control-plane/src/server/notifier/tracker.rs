@@ -375,6 +375,21 @@ mod tests {
     }
 
     #[test]
+    fn each_image_update_is_sent_once_and_never_resolved() {
+        let mut fixture = Fixture::new();
+        let findings = |sequence| Findings {
+            events: vec![(
+                sequence,
+                Alert::new(AlertKind::ImageUpdated, "web", "", "", Timestamp(0)),
+            )],
+            ..Findings::default()
+        };
+        assert_eq!(fixture.run(100, findings(7)), ["6 +web"]);
+        assert_eq!(fixture.run(100, findings(8)), ["106 +web"]);
+        assert_eq!(fixture.delivery.alerts, []);
+    }
+
+    #[test]
     fn a_mass_failure_is_one_bounded_message() {
         let mut fixture = Fixture::new();
         let names: Vec<String> = (0..200).map(|number| number.to_string()).collect();

@@ -6,6 +6,7 @@
 //! | `advice` | recommends reservations from usage |
 //! | `controller` | reconciles the stored state, one transaction at a time |
 //! | `tasks` | autoscaling, rebalancing, machine pools, image pulls, ACME certificates, garbage collection and the rotation of tunnel keys |
+//! | `follow` | updates the services that follow a tag, and rolls back failed updates |
 //! | `volumes`, `moves` | back up, delete, move and restore volumes, and keep their standby copies |
 //! | `attachments` | gives CSI volumes to nodes, and takes them back |
 //! | `nodes`, `session` | node liveness, registration and status reports |

@@ -10,6 +10,7 @@
 //! | `operations` | What a client can do, whichever API it uses, with webhooks and admission policies |
 //! | `session` | The streams from the agents |
 //! | `leader_tasks` | The controller, and the other work of one term |
+//! | `signatures` | Finds and verifies the signatures that images need |
 //! | `registry` | The built-in image registry |
 //! | `membership` | Creates and joins a cluster; certificates, keys, and the transport between servers |
 //! | `access` | Authenticates, authorizes and audits every request |
@@ -34,6 +35,7 @@ mod recovery;
 mod registry;
 mod server;
 mod session;
+mod signatures;
 
 pub use api::grpc::run_manifest_trial_if_invoked;
 pub use gantry_leader::tasks::machines::Pool as MachinePool;

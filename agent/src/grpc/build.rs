@@ -35,6 +35,7 @@ use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use super::registry::Registries;
+use super::signatures::ImageAdmission;
 use super::{NodeService, ResponseStream, STREAM_BUFFER, first_message, no_start};
 use crate::drivers::containers::Containers;
 use crate::drivers::images::{NodeImages, wire_info};
@@ -185,6 +186,9 @@ async fn build(
     remote: &Arc<RemoteClient>,
     cancel: &Cancel,
 ) -> Result<BuildOutput, ApiError> {
+    if let Some(admission) = ImageAdmission::of_build(service, &request) {
+        remote.admission.get_or_init(|| admission);
+    }
     let builder = Arc::clone(&service.builder);
     let client = Arc::clone(remote);
     let cancelled = cancel.clone();
@@ -207,6 +211,18 @@ async fn build(
     }?;
     if request.output == BuildOutputKind::Image {
         publish(service, &mut result).await;
+        if let Some(admission) = remote.admission.get()
+            && let Err(error) = admission.record_build(&request, &result).await
+        {
+            let message = format!("signature rules do not trust this build: {}", error.reason);
+            remote
+                .emit(BuildEvent::Warning {
+                    rule: String::new(),
+                    message,
+                    line: 0,
+                })
+                .await;
+        }
         if request.push {
             result.pushed_digest = push(service, &request, &result.references, ("pushing", remote)).await?;
         }

@@ -21,6 +21,7 @@ mod pool_overlaps;
 mod port_forward;
 pub(crate) mod registry;
 mod replica_view;
+mod signatures;
 mod streams;
 pub(crate) mod upgrade;
 

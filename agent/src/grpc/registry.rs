@@ -110,6 +110,13 @@ impl Registries {
     pub(crate) async fn fetch_manifest(&self, request: &FetchManifestRequest) -> Result<api::Chunk, ApiError> {
         let registries = self.for_namespace(&request.namespace);
         let transfer = registries.transfer(&request.reference, &request.registry_auth, false)?;
+        if !request.document_path.is_empty() {
+            let fetching =
+                transfer
+                    .client
+                    .fetch_document(&transfer.reference, &request.document_path, &transfer.keychain);
+            return Ok(api::Chunk { data: fetching.await? });
+        }
         let manifest = transfer
             .client
             .fetch_manifest(&transfer.reference, &transfer.keychain)

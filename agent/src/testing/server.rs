@@ -318,6 +318,20 @@ impl Session for Server {
         Ok(Response::new(AuthorizeScrapeReply::default()))
     }
 
+    async fn admit_image(
+        &self,
+        _: Request<gantry_proto::internal::AdmitImageRequest>,
+    ) -> Result<Response<gantry_proto::internal::AdmitImageReply>, Status> {
+        Ok(Response::new(Default::default()))
+    }
+
+    async fn record_build(
+        &self,
+        _: Request<gantry_proto::internal::RecordBuildRequest>,
+    ) -> Result<Response<gantry_proto::api::Empty>, Status> {
+        Ok(Response::new(Default::default()))
+    }
+
     async fn admit_build(
         &self,
         _: Request<gantry_proto::internal::AdmitBuildRequest>,

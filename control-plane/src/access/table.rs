@@ -188,7 +188,7 @@ fn cluster(name: &str) -> Option<Method> {
         "ListMachinePools" => cluster_list(NODES),
         "RemoveNode" => cluster_write(DELETE, NODES),
         "ClusterStatus" | "GetClusterConfig" => unary(Rule::Fixed(GET, CLUSTER, Scope::Shared), Audit::Read),
-        "UpdateCluster" => cluster_write(UPDATE, CLUSTER),
+        "UpdateCluster" | "CheckSignatures" => cluster_write(UPDATE, CLUSTER),
         "ChangeServer" => cluster_write(UPDATE, SERVERS),
         "CreateToken" => cluster_write(CREATE, JOIN_TOKENS),
         "RevokeTokens" => cluster_write(DELETE, JOIN_TOKENS),

@@ -176,7 +176,7 @@ pub(crate) async fn confirm(context: &Context, pulled: &RegistryAccess, tag: &Na
 }
 
 /// Reads this server's registry settings. They are read for each use, so a change needs no restart.
-fn settings() -> Result<Options, ApiError> {
+pub(crate) fn settings() -> Result<Options, ApiError> {
     Options::read(Path::new(Options::PATH))
 }
 
@@ -210,6 +210,7 @@ async fn fetch_through(
         reference: reference.to_string(),
         registry_auth: credentials(pull).to_proto(),
         namespace: pull.namespace.to_string(),
+        document_path: String::new(),
     };
     let response = agent(context, node).fetch_manifest(request).await;
     let manifest = response.map_err(|status| to_error(&status, &object))?.into_inner();

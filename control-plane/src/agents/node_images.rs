@@ -2,16 +2,18 @@
 //!
 //! Out of scope: changing tags (`operations::tags`), which agents are not allowed to do.
 
+use gantry_image_spec::digest_of;
 use gantry_leader::admission::Decision;
 use gantry_leader::catalog::{add_location, is_recorded};
-use gantry_model::limits::{IDENTIFIER_BYTES_MAX, NODE_IMAGES_MAX, truncate};
-use gantry_model::object::{ImageRecord, ManifestMetadata};
-use gantry_model::{ApiError, ByteSize, NodeId, Timestamp};
+use gantry_model::limits::{IDENTIFIER_BYTES_MAX, MANIFEST_BYTES_MAX, NODE_IMAGES_MAX, truncate};
+use gantry_model::object::{ImageRecord, ManifestMetadata, Node};
+use gantry_model::{ApiError, ByteSize, Digest, NodeId, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{ImageInfo, NamedImage};
-use gantry_proto::internal::{SyncImageNamesReply, SyncImageNamesRequest};
+use gantry_proto::internal::{GetBlobRequest, SyncImageNamesReply, SyncImageNamesRequest};
 use gantry_state::{State, Transaction};
 
+use crate::agents::client::{agent, node_error};
 use crate::context::Context;
 
 /// Converts an agent's description of an image that it holds.
@@ -37,6 +39,7 @@ pub(crate) fn record_of(image: &ImageInfo, node: NodeId) -> Result<ImageRecord, 
         pinned_on: image.pinned.then_some(node).into_iter().collect(),
         removing_since: None,
         manifest,
+        verification: None,
     };
     let object = || format!("image {}", truncate(&image.digest, IDENTIFIER_BYTES_MAX));
     record
@@ -65,6 +68,30 @@ pub(crate) async fn images(context: &Context, node: NodeId, images: &[ImageInfo]
         Ok(Decision::from(transaction))
     });
     committed.await.map(drop)
+}
+
+/// Reads a manifest, a configuration or a signature from a node, and verifies its digest.
+pub(crate) async fn read_document(context: &Context, node: &Node, digest: Digest) -> Result<Vec<u8>, ApiError> {
+    let request = GetBlobRequest {
+        digest: digest.to_string(),
+        ..GetBlobRequest::default()
+    };
+    let response = agent(context, node).get_blob(request).await;
+    let mut chunks = response.map_err(|status| node_error(&status, node))?.into_inner();
+    let mut bytes = Vec::new();
+    while let Some(chunk) = chunks.message().await.map_err(|status| node_error(&status, node))? {
+        if chunk.data.is_empty() || bytes.len() + chunk.data.len() > MANIFEST_BYTES_MAX {
+            break;
+        }
+        bytes.extend_from_slice(&chunk.data);
+    }
+    if digest_of(&bytes) != digest {
+        let reason = format!("sent content that is too large or does not match {digest}");
+        return Err(
+            ApiError::invalid(format!("node {}", node.name), reason).hint("check whether the node is compromised")
+        );
+    }
+    Ok(bytes)
 }
 
 /// Checks the number of images in one report.
@@ -111,8 +138,6 @@ pub(crate) fn sync_names(state: &State, request: &SyncImageNamesRequest) -> Sync
 
 #[cfg(test)]
 mod tests {
-    use gantry_model::limits::MANIFEST_BYTES_MAX;
-
     use super::*;
 
     #[test]

@@ -19,6 +19,7 @@ mod peer_builds;
 mod pending_tunnels;
 mod receivers;
 pub mod retries;
+mod signature_turns;
 pub mod term;
 pub mod watch_engine;
 mod watches;
@@ -115,6 +116,8 @@ pub struct Components {
     pub pending_tunnels: PendingTunnels,
     /// The nodes that are receiving blobs.
     pub receivers: Receivers,
+    /// The searches for image signatures.
+    pub signature_turns: signature_turns::SignatureTurns,
     /// The comparisons of the servers' states.
     pub comparisons: Comparisons,
     /// The keys of the issuers of ID tokens.

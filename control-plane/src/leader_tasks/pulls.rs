@@ -32,6 +32,7 @@ use crate::agents::node_images;
 use crate::context::Context;
 use crate::context::watch_engine::{next_update, ticks};
 use crate::registry::resolve_cluster_reference;
+use crate::signatures;
 
 /// Maximum concurrent pulls in the cluster.
 const PULLS_MAX: usize = 32;
@@ -179,8 +180,7 @@ async fn attempt(context: &Context, running: Running, resolutions: &Semaphore) -
     let env = context.env.as_ref();
     let cluster_name = resolve_cluster_reference(context, &pull.reference.to_string());
     let result = if let Some(name) = cluster_name {
-        let store = |state: &State| pull.succeeded(state, env, &find_in_cluster(state, &pull, &name)?);
-        context.commit_unchecked(store).await.map(drop)
+        take_from_cluster(context, &pull, &name).await
     } else {
         match obsolete
             .run_until_cancelled(obtain(context, &pull, &turn, resolutions))
@@ -205,6 +205,18 @@ async fn attempt(context: &Context, running: Running, resolutions: &Semaphore) -
     pull.service
 }
 
+/// Completes a pull from the cluster's own registry.
+async fn take_from_cluster(context: &Context, pull: &Pull, name: &str) -> Result<(), ApiError> {
+    let digest = find_in_cluster(&context.raft.linearizable().await?, pull, name)?;
+    require_signature(context, pull, &digest).await?;
+    let store = |state: &State| pull.succeeded(state, context.env.as_ref(), &digest);
+    context.commit_unchecked(store).await.map(drop)
+}
+
+async fn require_signature(context: &Context, pull: &Pull, digest: &str) -> Result<(), ApiError> {
+    signatures::require(context, pull.service, &pull.reference.to_string(), digest).await
+}
+
 /// Resolves the name that a reference to the cluster's own registry stands for.
 pub(crate) fn find_in_cluster(state: &State, pull: &Pull, name: &str) -> Result<String, ApiError> {
     let reference = name.parse::<ImageReference>().ok();
@@ -222,6 +234,7 @@ pub(crate) fn find_in_cluster(state: &State, pull: &Pull, name: &str) -> Result<
 async fn obtain(context: &Context, pull: &Pull, turn: &Mutex<()>, resolutions: &Semaphore) -> Result<String, ApiError> {
     let state = context.raft.state();
     if let Some(digest) = pull.known_digest(&state) {
+        require_signature(context, pull, &digest).await?;
         return Ok(digest);
     }
     if !pull.asks_registry {
@@ -244,6 +257,8 @@ async fn obtain(context: &Context, pull: &Pull, turn: &Mutex<()>, resolutions: &
         ApiError::new(ErrorCode::Timeout, "", reason)
     })??;
     transfer(context, pull, &node, resolved.image).await?;
+    // The image now has a record, in which the evidence is stored.
+    require_signature(context, pull, &resolved.image.to_string()).await?;
     if let Some(index) = resolved.pinned_index {
         store_index(context, &node, index).await?;
     }
@@ -277,8 +292,9 @@ async fn store_index(context: &Context, node: &Node, index: FetchedManifest) -> 
     node_images::images(context, node.id, &[stored]).await
 }
 
-/// Has a node pull an image.
+/// Has a node pull an image, unless that violates a signature rule.
 pub(crate) async fn transfer(context: &Context, pull: &Pull, node: &Node, digest: Digest) -> Result<(), ApiError> {
+    require_signature(context, pull, &digest.to_string()).await?;
     let object = format!("node {}", node.name);
     let unavailable = |reason: &str| node_failure(node, reason);
     let request = PullImageRequest {

@@ -6,6 +6,7 @@ use futures::FutureExt;
 use gantry_kube_translate::check_immutable;
 use gantry_leader::admission::{Decision, policy};
 use gantry_leader::image_access;
+use gantry_leader::signatures::new_uses;
 use gantry_model::ApiError;
 use gantry_state::{Op, Outcome, Precondition, PreconditionFailure, State, Transaction};
 use gantry_telemetry::SPAN_TARGET;
@@ -15,6 +16,7 @@ use super::{editors, tls_renewal, workloads};
 use crate::context::current_call::Call;
 use crate::context::{Context, Cost};
 use crate::operations::dynamic_admission::{Extent, TransactionReview};
+use crate::signatures::{self, WriteKind};
 
 /// Maximum number of attempts. Each failed precondition means that another write succeeded, so the cluster makes
 /// progress; more consecutive failures than this indicate a hot object.
@@ -77,7 +79,9 @@ impl Context {
         };
         let span = tracing::debug_span!(target: SPAN_TARGET, "commit");
         // Boxed, because the futures of the callers would otherwise be nested too deeply for the compiler.
-        let committing = self.commit_with_retries(cost, &mut admit, review.as_ref()).boxed();
+        let committing = self
+            .commit_with_retries(cost, &mut admit, review.as_ref(), WriteKind::Request)
+            .boxed();
         let committed = committing.instrument(span).await?;
         if let Some(Op::Audit(record)) = committed.decision.transaction.ops.last() {
             crate::context::audit_queue::log(record);
@@ -133,6 +137,9 @@ impl Context {
         }
         let check = || self.check_policy(&state, &mut decision);
         self.isolation.run(cost, check).await?;
+        signatures::review(self, &state, &mut decision, WriteKind::DryRun)
+            .boxed()
+            .await?;
         let revision = state.revision();
         Ok(Committed { decision, revision })
     }
@@ -176,7 +183,8 @@ impl Context {
     where
         F: FnMut(&State) -> Result<Decision, ApiError> + Send,
     {
-        self.commit_with_retries(Cost::Low, &mut decide, None).await
+        self.commit_with_retries(Cost::Low, &mut decide, None, WriteKind::Task)
+            .await
     }
 
     /// Commits the next step of a leader's task like [`Self::commit_unchecked`], if the local state has one. Returns whether it wrote.
@@ -197,6 +205,7 @@ impl Context {
         cost: Cost,
         decide: Decide<'_>,
         review: Option<&TransactionReview<'_>>,
+        kind: WriteKind,
     ) -> Result<Committed, ApiError> {
         // The fast path decides again after an error, which would call a webhook that denies or hangs twice.
         if review.is_none()
@@ -219,6 +228,7 @@ impl Context {
                     revision: state.revision(),
                 });
             }
+            signatures::review(self, &state, &mut decision, kind).boxed().await?;
             match self.raft.propose(decision.transaction.clone()).await? {
                 Outcome::Committed { revision } => return Ok(Committed { decision, revision }),
                 Outcome::Rejected(rejection @ PreconditionFailure::Failed) => {
@@ -240,6 +250,10 @@ impl Context {
         let Some(decision) = decided.ok().filter(|decision| !decision.transaction.ops.is_empty()) else {
             return Ok(None);
         };
+        // The signatures of new images are looked for on a confirmed view.
+        if !new_uses(&state, &decision.transaction).is_empty() {
+            return Ok(None);
+        }
         let write = decision.transaction.clone().requiring(Precondition::Term(term));
         let proposed = if let Some(term) = self.term.load_full()
             && let Some(proposed) = term.fast_path.offer(&write, state.revision()).await

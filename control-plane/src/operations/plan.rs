@@ -16,8 +16,9 @@ use gantry_scheduler::{Request, SchedulerCache};
 use gantry_state::{Object, Op, State, Transaction};
 
 use super::{applications, explain, messages, plan_room, volume_moves};
-use crate::context::Context;
 use crate::context::lookup;
+use crate::context::{Context, Cost};
+use crate::signatures::{self, WriteKind};
 
 /// Treats every replica as drained, so that a plan shows everything that can be placed at once.
 struct AllDrained;
@@ -263,6 +264,21 @@ pub fn describe_moves(env: &dyn Env, state: &State, decision: &Decision, namespa
         ));
     }
     lines
+}
+
+/// Fails if the apply of a plan request would be refused by a signature rule.
+pub async fn check_signatures(context: &Context, state: &State, request: &PlanRequest) -> Result<(), ApiError> {
+    if request.application.is_none() || gantry_leader::signatures::rules(state).is_empty() {
+        return Ok(());
+    }
+    let decide = || {
+        let application = applications::decode(context, request.application.clone())?;
+        let mut decision = applications::admit(context, state, &application, request.prune)?;
+        context.check_policy(state, &mut decision)?;
+        Ok(decision)
+    };
+    let mut decision = context.isolation.run(Cost::High, decide).await?;
+    signatures::review(context, state, &mut decision, WriteKind::DryRun).await
 }
 
 /// Runs the dry run for a plan request: an apply, headroom, and node removal.

@@ -55,6 +55,7 @@ pub async fn update(context: &Context, request: &UpdateClusterRequest) -> Result
         pool_changes.apply(&mut cluster.config, state, &server_addresses)?;
         edit_timing(&mut cluster.config, request)?;
         edit_default_certificate(&mut cluster.config, state, request)?;
+        crate::signatures::edit_rules(context, &mut cluster.config, request)?;
         edit(&mut cluster.config, request)
     };
     let changed = change(context, edit_record).await?;
@@ -266,7 +267,22 @@ fn invalid(reason: impl Display) -> ApiError {
 
 fn differences(before: &ClusterConfig, after: &ClusterConfig) -> impl Iterator<Item = String> + use<> {
     let pairs = before.changeable().into_iter().zip(after.changeable());
-    pairs.filter_map(|((name, old), (_, new))| (old != new).then(|| format!("{name}: {old} -> {new}")))
+    let settings = pairs.filter_map(|((name, old), (_, new))| (old != new).then(|| format!("{name}: {old} -> {new}")));
+    settings.chain(rule_differences(before, after))
+}
+
+fn rule_differences(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
+    let set = after
+        .signature_rules
+        .iter()
+        .filter(|rule| !before.signature_rules.contains(rule));
+    let removed = before
+        .signature_rules
+        .iter()
+        .filter(|old| after.signature_rules.iter().all(|rule| rule.name != old.name));
+    let set = set.map(|rule| format!("signature rule {}: set", rule.name));
+    set.chain(removed.map(|rule| format!("signature rule {}: removed", rule.name)))
+        .collect()
 }
 
 #[cfg(test)]

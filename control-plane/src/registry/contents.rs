@@ -197,6 +197,7 @@ mod tests {
                 subject: Some(digest(203)),
                 ..ManifestMetadata::default()
             },
+            verification: None,
         }))
     }
 

@@ -50,6 +50,7 @@ use crate::context::Context;
 use contents::Contents;
 use manifests::ManifestCache;
 
+pub(crate) use contents::holders;
 #[cfg(test)]
 pub(crate) use contents::is_known;
 pub(crate) use grants::{authorize_fetch, locate_image};

@@ -440,6 +440,7 @@ mod tests {
             pinned_on: pinned_on.iter().copied().map(NodeId).collect(),
             removing_since: None,
             manifest,
+            verification: None,
         })
     }
 

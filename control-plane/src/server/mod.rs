@@ -164,6 +164,7 @@ async fn serve(config: ServerConfig, keys: Keyring, shutdown: &CancellationToken
             watches: Default::default(),
             pending_tunnels: Default::default(),
             receivers: Default::default(),
+            signature_turns: Default::default(),
             comparisons: Default::default(),
             issuers: Default::default(),
             backup_schedule: Default::default(),

@@ -13,21 +13,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use gantry_image_spec::{CONFIG_DOCKER, CONFIG_OCI, INDEX_OCI, MANIFEST_OCI, digest_of, or_default, summary};
+use gantry_image_spec::{CONFIG_DOCKER, CONFIG_OCI, INDEX_OCI, MANIFEST_OCI, or_default, summary};
 use gantry_leader::admission::{Decision, unchanged};
-use gantry_model::limits::MANIFEST_BYTES_MAX;
 use gantry_model::object::{BlobRef, ImageRecord, ManifestKind, ManifestMetadata, Node};
 use gantry_model::{ApiError, ByteSize, Digest, NodeId, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::ImageInfo;
-use gantry_proto::internal::GetBlobRequest;
 use gantry_rpc::task::JoinSetExt;
 use gantry_state::{Key, Op, State, Transaction};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use tokio::task::JoinSet;
 
-use crate::agents::client::{agent, node_error};
+use crate::agents::node_images::read_document;
 use crate::context::Context;
 
 /// The pause before each correction, which limits the work that a node can cause with false disputes.
@@ -86,11 +84,11 @@ async fn correct_all(context: Arc<Context>, node: NodeId, digests: Vec<Digest>) 
 }
 
 async fn correct(context: &Context, node: &Node, digest: Digest) -> Result<(), ApiError> {
-    let bytes = read(context, node, digest).await?;
+    let bytes = read_document(context, node, digest).await?;
     let mut metadata =
         describe(&bytes).map_err(|error| ApiError::invalid(format!("manifest {digest}"), error.to_string()))?;
     if let Some(config) = config_of(&metadata) {
-        let bytes = read(context, node, config).await?;
+        let bytes = read_document(context, node, config).await?;
         // An agent also reports no declarations for a malformed configuration.
         let document: Config = serde_json::from_slice(&bytes).unwrap_or_default();
         declare(&mut metadata, document.config);
@@ -131,30 +129,6 @@ fn correction(
         ..record.clone()
     })?;
     Ok(Transaction::new(now, vec![Op::put(record)]).requiring(unchanged(state, Key::Image(key))))
-}
-
-/// Reads a manifest or a configuration from a node, and verifies its digest.
-async fn read(context: &Context, node: &Node, digest: Digest) -> Result<Vec<u8>, ApiError> {
-    let request = GetBlobRequest {
-        digest: digest.to_string(),
-        ..GetBlobRequest::default()
-    };
-    let response = agent(context, node).get_blob(request).await;
-    let mut chunks = response.map_err(|status| node_error(&status, node))?.into_inner();
-    let mut bytes = Vec::new();
-    while let Some(chunk) = chunks.message().await.map_err(|status| node_error(&status, node))? {
-        if chunk.data.is_empty() || bytes.len() + chunk.data.len() > MANIFEST_BYTES_MAX {
-            break;
-        }
-        bytes.extend_from_slice(&chunk.data);
-    }
-    if digest_of(&bytes) != digest {
-        let reason = format!("sent content that is too large or does not match {digest}");
-        return Err(
-            ApiError::invalid(format!("node {}", node.name), reason).hint("check whether the node is compromised")
-        );
-    }
-    Ok(bytes)
 }
 
 /// A manifest or an index, without the annotations, which would take many times their size once they are parsed.
@@ -263,6 +237,7 @@ fn with_protocol(port: String) -> String {
 mod tests {
     use super::*;
     use crate::agents::node_images::record_of;
+    use gantry_image_spec::digest_of;
 
     fn report(digest: Digest, metadata: &ManifestMetadata) -> ImageInfo {
         ImageInfo {

@@ -27,11 +27,11 @@ use gantry_model::{ApiError, NodeId};
 use gantry_proto::api::{Empty, ListNetworksReply};
 use gantry_proto::internal::session_server::{Session, SessionServer};
 use gantry_proto::internal::{
-    AdmitBuildRequest, AgentMessage, AuthorizeFetchReply, AuthorizeFetchRequest, AuthorizeScrapeReply,
-    AuthorizeScrapeRequest, BuildLimits, CsiCredentials, GetCsiCredentialsRequest, IssuePodTokenReply,
-    IssuePodTokenRequest, ListPodsReply, LocateImageReply, LocateImageRequest, PingReply, PingRequest,
-    PullAtStartReply, PullAtStartRequest, RecordImagesRequest, ServerMessage, SyncImageNamesReply,
-    SyncImageNamesRequest, relay_server, session_server,
+    AdmitBuildRequest, AdmitImageReply, AdmitImageRequest, AgentMessage, AuthorizeFetchReply, AuthorizeFetchRequest,
+    AuthorizeScrapeReply, AuthorizeScrapeRequest, BuildLimits, CsiCredentials, GetCsiCredentialsRequest,
+    IssuePodTokenReply, IssuePodTokenRequest, ListPodsReply, LocateImageReply, LocateImageRequest, PingReply,
+    PingRequest, PullAtStartReply, PullAtStartRequest, RecordBuildRequest, RecordImagesRequest, ServerMessage,
+    SyncImageNamesReply, SyncImageNamesRequest, relay_server, session_server,
 };
 use gantry_rpc::status::from_error;
 use gantry_rpc::{Caller, WithLimits};
@@ -45,6 +45,7 @@ use crate::agents::node_images;
 use crate::context::Context;
 use crate::context::term::{ReportKind, ReportLimiter};
 use crate::registry::{authorize_fetch, locate_image};
+use crate::signatures;
 use open::SessionOpener;
 use relay::{NODE_HEADER, Origin, Relay};
 pub use udp_heartbeat::{UdpHeartbeats, listen};
@@ -259,6 +260,33 @@ impl Session for SessionService {
         let node = agent_id(&request)?;
         let limits = admit_build(&self.0.context, node, &request.get_ref().namespace).await;
         limits.map(Response::new).map_err(|error| from_error(&error))
+    }
+
+    async fn admit_image(&self, request: Request<AdmitImageRequest>) -> Result<Response<AdmitImageReply>, Status> {
+        let node = agent_id(&request)?;
+        let context = &self.0.context;
+        let admitted = signatures::nodes::admit(context, node, request.get_ref()).await;
+        let warnings = admitted.map_err(|error| from_error(&error))?;
+        let bytes = report::size(request.get_ref(), warnings.len());
+        let now = context.env.monotonic();
+        if !warnings.is_empty()
+            && self
+                .0
+                .report_limiter
+                .admit(node, ReportKind::Images, bytes, now)
+                .is_ok()
+        {
+            signatures::nodes::record_warnings(context, node, &warnings).await;
+        }
+        Ok(Response::new(AdmitImageReply { warnings }))
+    }
+
+    async fn record_build(&self, request: Request<RecordBuildRequest>) -> Result<Response<Empty>, Status> {
+        let node = agent_id(&request)?;
+        let recorded = signatures::nodes::record_build(&self.0.context, node, request.get_ref()).await;
+        recorded
+            .map(|()| Response::new(Empty {}))
+            .map_err(|error| from_error(&error))
     }
 
     async fn locate_image(&self, request: Request<LocateImageRequest>) -> Result<Response<LocateImageReply>, Status> {

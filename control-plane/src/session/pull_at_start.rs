@@ -101,6 +101,7 @@ impl Pulls {
             digest.to_string()
         };
         if digest != start.current {
+            crate::signatures::require(context, start.pull.service, &request.image, &digest).await?;
             let store = |state: &State| Ok(start.store(state, context.env.now(), &digest));
             context.commit_unchecked(store).await?;
         }

@@ -145,6 +145,7 @@ fn members(table: &mut Table) {
     table.service = "gantry.internal.v1.Session";
     table.add_empty(
         "Open Ping LocateImage AuthorizeFetch RecordImages SyncImageNames AuthorizeScrape ListPods IssuePodToken PullAtStart AdmitBuild \
+         AdmitImage RecordBuild \
         GetCsiCredentials ListAttachableNetworks",
         NODE,
     );
@@ -486,7 +487,7 @@ fn administration(table: &mut Table) {
     table.add_empty("Create Confirm Resume", CLUSTER_ADMINS);
     table.service = "gantry.api.v1.Cluster";
     table.add_empty(
-        "UpdateCluster ChangeServer CreateToken CreateRegistryToken",
+        "UpdateCluster CheckSignatures ChangeServer CreateToken CreateRegistryToken",
         CLUSTER_ADMINS,
     );
     table.add_empty("ListMachinePools", CLUSTER_VIEWERS);

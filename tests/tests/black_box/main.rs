@@ -61,6 +61,7 @@ mod scaling;
 mod servers;
 mod services;
 mod sign_in;
+mod signatures;
 mod traffic;
 mod upgrade;
 mod users;

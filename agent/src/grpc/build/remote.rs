@@ -7,13 +7,13 @@ use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use gantry_build::{Cancel, Client, Contents, Incoming, MemoryPool, Reservation};
 use gantry_env::System;
 use gantry_model::build::{BuildEvent, BuildRequest, ContextEntry};
-use gantry_model::{ApiError, Digest};
+use gantry_model::{ApiError, Digest, ImageReference};
 use gantry_proto::Convert;
 use gantry_proto::api::{
     BuildInput, BuildOutput, CachePart, ContextEntries, FileChunk, NeedContext, NeedFiles, SecretReply, SshData,
@@ -23,6 +23,7 @@ use gantry_rpc::task;
 use tokio::sync::{Semaphore, mpsc};
 use tonic::{Status, Streaming};
 
+use super::super::signatures::ImageAdmission;
 use crate::host::blocking;
 
 /// Number of input messages buffered before they are written to disk.
@@ -62,6 +63,8 @@ pub(super) struct RemoteClient {
     /// Covers the listings of all contexts, which clients may send without a request.
     listing_memory: Mutex<Reservation>,
     changed: Condvar,
+    /// Set before the build starts, if the cluster has signature rules.
+    pub(super) admission: OnceLock<ImageAdmission>,
 }
 
 #[derive(Default)]
@@ -133,6 +136,7 @@ impl RemoteClient {
             has_refused_ssh: AtomicBool::new(false),
             steps: AtomicU32::new(u32::MAX),
             inbox: Mutex::default(),
+            admission: OnceLock::new(),
             listing_memory: Mutex::new(memory.reservation()),
             changed: Condvar::new(),
         })
@@ -322,6 +326,20 @@ impl Client for RemoteClient {
     fn event(&self, event: BuildEvent) {
         // A failed send cancels the build.
         let _ = self.send_blocking(build_output::Output::Event(event.to_proto()));
+    }
+
+    fn admit_image(&self, reference: &ImageReference, digest: Digest) -> Result<(), ApiError> {
+        let Some(admission) = self.admission.get() else {
+            return Ok(());
+        };
+        for message in admission.admit_base(reference, digest)? {
+            self.event(BuildEvent::Warning {
+                rule: String::new(),
+                message,
+                line: 0,
+            });
+        }
+        Ok(())
     }
 
     fn entries(&self, context: &str, paths: &[String]) -> Result<Vec<ContextEntry>, ApiError> {

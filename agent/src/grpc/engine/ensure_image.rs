@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tonic::Status;
 
+use super::super::signatures::ImageAdmission;
 use super::super::{NodeService, parse_reference};
 use crate::drivers::ReadyImage;
 use crate::drivers::images::Lookup;
@@ -71,7 +72,12 @@ pub(super) async fn image(
         PullPolicy::Missing | PullPolicy::Every(_) | PullPolicy::Never | PullPolicy::Build => {}
     }
     let ready = service.shared.drivers.images.ensure("", &spec.container).await;
-    ready.map_err(|failure| ApiError::unavailable(String::new(), failure.reason))
+    let ready = ready.map_err(|failure| ApiError::unavailable(String::new(), failure.reason))?;
+    if let Some(admission) = ImageAdmission::new(service, None, auth) {
+        // The server records the warnings as events.
+        admission.admit(reference, ready.digest).await?;
+    }
+    Ok(ready)
 }
 
 /// Adds to the hint of a failed pull that the cluster has the tag. That image is not used instead, because it may be an outdated copy of

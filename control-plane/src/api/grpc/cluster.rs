@@ -178,6 +178,8 @@ impl Cluster for ClusterService {
         let state = context.raft.linearizable().await;
         let state = state.map_err(|error| from_error(&error.into()))?;
         let request = request.into_inner();
+        let checked = plan::check_signatures(context, &state, &request).await;
+        checked.map_err(|error| from_error(&error))?;
         let planned = context
             .isolation
             .run(Cost::High, || plan::plan(context, &state, request));
@@ -323,6 +325,10 @@ impl Cluster for ClusterService {
     async fn update_cluster(&self, request: Request<UpdateClusterRequest>) -> RpcResult<api::ClusterConfig> {
         let updated = settings::update(&self.context, request.get_ref()).await;
         respond(updated.map(|config| config.to_proto()))
+    }
+
+    async fn check_signatures(&self, _: Request<api::Empty>) -> RpcResult<api::CheckSignaturesReply> {
+        respond(crate::signatures::report(&self.context).await)
     }
 
     async fn change_server(&self, request: Request<ChangeServerRequest>) -> RpcResult<ClusterStatusReply> {

@@ -56,6 +56,7 @@ fn image(nodes: &[u64]) -> ImageRecord {
         nodes: nodes.collect(),
         removing_since: None,
         manifest: ManifestMetadata::default(),
+        verification: None,
     }
 }
 

@@ -101,7 +101,7 @@ impl Check {
         let node = pull.node(&state, group.first()).cloned();
         drop(group);
         drop(state);
-        // SIGNATURES
+        // Both the transfer and the commit refuse an image that violates a signature rule.
         if let Source::Registry { image, .. } = &self.source {
             let pulled = timeout(PULL_TIMEOUT, transfer(context, &pull, &node?, *image)).await;
             pulled.map_err(|_| ApiError::new(ErrorCode::Timeout, "", "the pull has not finished yet"))??;

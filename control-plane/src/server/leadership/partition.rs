@@ -116,6 +116,7 @@ impl Server {
         let context = Arc::new(Context::from(Components {
             pending_tunnels: Default::default(),
             receivers: Default::default(),
+            signature_turns: Default::default(),
             comparisons: Default::default(),
             issuers: Default::default(),
             backup_schedule: Default::default(),

@@ -33,6 +33,7 @@ mod moves;
 mod nodes;
 pub mod refused_nodes;
 mod session;
+pub mod signatures;
 pub mod tasks;
 pub mod volumes;
 pub mod watchers;

@@ -618,6 +618,7 @@ mod tests {
             pinned_on: BTreeSet::new(),
             removing_since: None,
             manifest: ManifestMetadata::default(),
+            verification: None,
         };
         Op::AddImageLocation {
             image: Box::new(image),

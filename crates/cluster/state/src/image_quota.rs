@@ -165,6 +165,7 @@ mod tests {
                 volumes: vec!["v".repeat(volume_bytes)],
                 ..ManifestMetadata::default()
             },
+            verification: None,
         }
     }
 

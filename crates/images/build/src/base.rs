@@ -76,6 +76,7 @@ impl BuildJob<'_> {
                 .map_err(|error| self.with_hint(reference, error))?,
         };
         self.lease.retain(GcNode::Manifest(digest))?;
+        self.client.admit_image(reference, digest)?;
         let info = config.store.info(digest)?;
         let bytes = read(&config.store, info.config_digest)?;
         let mut document = parse_config(&reference.familiar(), &bytes)?;

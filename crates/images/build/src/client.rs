@@ -50,6 +50,14 @@ pub trait Client: Send + Sync {
     /// # Errors
     /// Returns an error if the client disconnected.
     fn cache(&self, dir: &str, bytes: Vec<u8>) -> Result<(), ApiError>;
+
+    /// Checks that the client may use an image in `FROM`, `COPY --from` or a mount, before anything of it is read.
+    ///
+    /// # Errors
+    /// Returns an error if it may not.
+    fn admit_image(&self, _reference: &ImageReference, _digest: Digest) -> Result<(), ApiError> {
+        Ok(())
+    }
 }
 
 /// Provides base images from this node, other nodes or registries.

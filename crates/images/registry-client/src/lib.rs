@@ -16,6 +16,7 @@ mod blob;
 mod challenge;
 mod client;
 mod docker_config;
+mod document;
 mod download;
 mod endpoint;
 mod error;

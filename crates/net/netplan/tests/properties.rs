@@ -32,6 +32,7 @@ fn node() -> Assignment {
         service_pools: vec![net("10.192.0.0/16")],
         allowed_addresses: Vec::new(),
         dns_rules: Vec::new(),
+        signature_rules: Vec::new(),
         isolated: BTreeMap::from([(Name::new("ns0").expect("a name"), Default::default())]).into(),
         encryption: Default::default(),
         key_epoch: Default::default(),

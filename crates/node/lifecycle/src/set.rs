@@ -350,6 +350,7 @@ mod tests {
             service_pools: vec![net([10, 96, 0, 0], 12)],
             allowed_addresses: Vec::new(),
             dns_rules: Vec::new(),
+            signature_rules: Vec::new(),
             isolated: Default::default(),
             encryption: Default::default(),
             key_epoch: Default::default(),

@@ -31,6 +31,9 @@ pub fn list(reader: &Reader<'_>, request: &ImagesRequest) -> Result<ImageSummari
     let mut rows = Vec::new();
     for image in state.images().filter(|image| catalog::is_listed(state, image)) {
         let own = tags.remove(image.digest.as_str()).unwrap_or_default();
+        if image.is_attachment(own.iter().copied()) {
+            continue;
+        }
         let searched = || format!("{} {}", image.digest, own.join(" "));
         if (may_see_untagged || !own.is_empty()) && window.admits(SummaryCondition::Healthy, searched) {
             rows.push((image, own));

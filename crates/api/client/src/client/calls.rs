@@ -110,6 +110,7 @@ calls! {
     cluster_status(Empty) -> api::ClusterStatusReply, Idempotent;
     get_cluster_config(Empty) -> api::ClusterConfig, Idempotent;
     update_cluster(UpdateClusterRequest) -> api::ClusterConfig, NonIdempotent;
+    check_signatures(Empty) -> api::CheckSignaturesReply, Idempotent;
     change_server(ChangeServerRequest) -> api::ClusterStatusReply, NonIdempotent;
     create_token(CreateJoinTokenRequest) -> api::CreateTokenReply, NonIdempotent;
     list_tokens(Empty) -> api::ListTokensReply, Idempotent;

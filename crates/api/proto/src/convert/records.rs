@@ -53,7 +53,11 @@ impl Convert<String> for ObjectKind {
     }
 }
 
-message! { ImageRecord => api::ImageRecord }
+message! { ImageRecord => api::ImageRecord {
+    digest, config_digest, size as size_bytes, platform, created_at as created_at_ms, nodes, pinned_on,
+    removing_since as removing_since_ms, manifest,
+} except { verification: None } }
+message! { gantry_model::object::SignatureRule => api::SignatureRule }
 message! { ManifestMetadata => api::ManifestMetadata }
 enumeration! { ManifestKind => api::ManifestKind { Image, Index, Artifact } default Image }
 message! { BlobRef => api::BlobRef }

@@ -168,7 +168,7 @@ impl Decision {
     }
 
     /// Adds a warning about an updated service.
-    pub(crate) fn warn(&mut self, service: &Name, warning: impl Into<Warning>) {
+    pub fn warn(&mut self, service: &Name, warning: impl Into<Warning>) {
         let name = service.to_string();
         match self
             .changes

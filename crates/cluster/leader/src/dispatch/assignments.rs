@@ -152,6 +152,7 @@ fn node_assignment(state: &State, id: NodeId) -> Option<NodeAssignment> {
         service_pools: cluster.config.service_pools.clone(),
         allowed_addresses: cluster.config.allowed_addresses.clone(),
         dns_rules: cluster.config.dns_rules.clone(),
+        signature_rules: cluster.config.signature_rules.clone(),
         isolated: Arc::new(
             isolated
                 .map(|(name, isolation)| (name.clone(), isolation.clone()))

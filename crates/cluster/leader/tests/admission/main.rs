@@ -18,6 +18,7 @@ mod pulls;
 mod recovery;
 mod releases;
 mod routes;
+mod signatures;
 mod suspend;
 mod undelete;
 mod updates;

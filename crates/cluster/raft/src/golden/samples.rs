@@ -58,9 +58,12 @@ fn record<T: DeserializeOwned>(fields: Value) -> T {
 }
 
 fn image() -> ImageRecord {
-    record(
-        json!({ "digest": DIGEST, "config_digest": DIGEST, "size": 1024, "platform": "linux/amd64", "nodes": [NODE] }),
-    )
+    let evidence = json!({ "keys": ["key"], "origins": ["example.org/base"], "builder": NODE });
+    let base = json!({ "image": "base", "names": ["example.org/base"], "evidence": evidence });
+    record(json!({
+        "digest": DIGEST, "config_digest": DIGEST, "size": 1024, "platform": "linux/amd64", "nodes": [NODE],
+        "verification": { "evidence": evidence, "bases": [base] },
+    }))
 }
 
 fn replica(id: u64) -> Object {
@@ -375,6 +378,7 @@ fn cluster() -> ClusterRecord {
         recovery: None,
         tunnels: Default::default(),
     };
+    cluster.config.signature_rules = record(json!([{ "name": "release", "images": ["*"], "builders": [NODE] }]));
     cluster.keys = record(json!({
         "data_key_generation": 1, "unlock_key": UnlockKey::from_bytes([1; 32]), "ca_generation": 1,
         "retired_token_keys": ["a2V5"],

@@ -213,6 +213,7 @@ fn known_image_platform_must_match() {
             pinned_on: std::collections::BTreeSet::new(),
             removing_since: None,
             manifest: gantry_model::object::ManifestMetadata::default(),
+            verification: None,
         })
     };
     let wants = spec_with(|spec| spec.template.containers[0].spec.image_digest = Some("sha256:a".to_string()));

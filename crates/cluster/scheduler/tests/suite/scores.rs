@@ -261,6 +261,7 @@ fn image_locality_breaks_ties() {
             pinned_on: Default::default(),
             removing_since: None,
             manifest: Default::default(),
+            verification: None,
         };
         let objects = [1, 2, 3].map(|number| Object::from(node(number)));
         let mut cache = build_cache(objects.into_iter().chain([Object::from(image)]).collect());

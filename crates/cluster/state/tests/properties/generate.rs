@@ -271,6 +271,7 @@ fn image() -> impl Strategy<Value = ImageRecord> {
             manifests: vec![content(id + 2)],
             ..ManifestMetadata::default()
         },
+        verification: None,
     })
 }
 

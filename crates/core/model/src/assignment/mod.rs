@@ -154,6 +154,9 @@ pub struct NodeAssignment {
     /// See [`crate::object::ClusterConfig::dns_rules`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dns_rules: Vec<crate::dns_rule::DnsRule>,
+    /// See [`crate::object::ClusterConfig::signature_rules`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub signature_rules: Vec<crate::object::SignatureRule>,
     /// The isolated namespaces of the cluster.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub isolated: crate::resource::IsolatedNamespaces,

@@ -144,6 +144,9 @@ pub struct ClusterConfig {
     /// The rewrites and stub zones of the cluster's DNS, ordered by name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dns_rules: Vec<DnsRule>,
+    /// Which images need a signature, ordered by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub signature_rules: Vec<super::SignatureRule>,
 }
 
 /// The default and shortest time without a heartbeat after which servers may replace their leader.
@@ -278,6 +281,7 @@ impl Default for ClusterConfig {
             previous_lease: None,
             allowed_addresses: Vec::new(),
             dns_rules: Vec::new(),
+            signature_rules: Vec::new(),
         }
     }
 }

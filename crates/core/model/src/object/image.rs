@@ -90,6 +90,23 @@ pub struct ImageRecord {
     /// Manifest metadata.
     #[serde(default)]
     pub manifest: ManifestMetadata,
+    /// What servers have verified for the signature rules. No report of a node sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verification: Option<Box<super::Verification>>,
+}
+
+impl ImageRecord {
+    /// Returns whether it is a signature, an attestation or an index of those: it is no image, and has no name but another's digest.
+    #[must_use]
+    pub fn is_attachment<'a>(&self, tags: impl Iterator<Item = &'a str>) -> bool {
+        let mut tags = tags.peekable();
+        let may_be_attached = match self.manifest.kind {
+            ManifestKind::Image => false,
+            ManifestKind::Index => tags.peek().is_some(),
+            ManifestKind::Artifact => true,
+        };
+        may_be_attached && tags.all(|tag| tag.contains(":sha256-"))
+    }
 }
 
 /// Maps a reference such as `docker.io/library/nginx:1.27` to a digest in this cluster.

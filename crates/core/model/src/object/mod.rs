@@ -24,6 +24,7 @@ mod replica_metadata;
 mod replica_status;
 mod rollout;
 mod service;
+mod signature;
 mod status;
 mod stop_reason;
 mod template_changes;
@@ -65,6 +66,7 @@ pub use service::{
     ANNOTATION_SCALED, ANNOTATION_UNDONE, HISTORY_REVISIONS, JobEndReason, JobOutcome, JobStatus, RevisionRecord,
     Service, Suspension,
 };
+pub use signature::{BaseEvidence, ImageEvidence, SignatureRule, Verification, canonical_repository};
 pub use status::{ConditionKind, ConditionReason, ReplicaCounts, ServiceCondition, ServiceStatus};
 pub use stop_reason::{StopCause, StopReason};
 pub use template_changes::{ChangedImage, EphemeralContainer, PulledImage, TemplateChanges};

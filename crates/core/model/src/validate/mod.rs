@@ -21,6 +21,7 @@ mod resource;
 mod resources;
 mod run;
 mod service;
+mod signature;
 mod template;
 #[cfg(test)]
 mod tests;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::Violations;
 use super::csi_report::check_csi_report;
 use super::field::{Field, collect};
+use super::signature::check_signature_rules;
 use crate::dns_rule::DNS_RULES_MAX;
 use crate::floating_pool::FLOATING_ADDRESSES_MAX;
 use crate::limits::{
@@ -68,6 +69,7 @@ impl ClusterRecord {
                     .count(certificate.allowed_namespaces.len(), crate::limits::RULES_MAX);
             }
             at.key("dns_rules").count(config.dns_rules.len(), DNS_RULES_MAX);
+            check_signature_rules(&at.key("signature_rules"), &config.signature_rules);
             at.key("allowed_addresses")
                 .list(&config.allowed_addresses, crate::limits::RULES_MAX, |_, _| {});
         })

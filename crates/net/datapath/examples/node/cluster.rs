@@ -96,6 +96,7 @@ pub fn node((services, endpoints): (u32, u32)) -> NodeNetwork {
         service_pools: vec!["10.192.0.0/16".parse().expect("valid CIDR")],
         allowed_addresses: Vec::new(),
         dns_rules: Vec::new(),
+        signature_rules: Vec::new(),
         isolated: Default::default(),
         encryption: Default::default(),
         key_epoch: Default::default(),

@@ -380,6 +380,7 @@ impl Node {
             service_pools: vec!["10.192.0.0/16".parse().expect("valid CIDR")],
             allowed_addresses: Vec::new(),
             dns_rules: Vec::new(),
+            signature_rules: Vec::new(),
             isolated: Default::default(),
             // Unlike the default, this does not depend on the kernel.
             encryption: gantry_model::Encryption::CrossSubnet,

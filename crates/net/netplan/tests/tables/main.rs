@@ -35,6 +35,7 @@ fn network() -> NodeNetwork {
         service_pools: vec!["10.192.0.0/16".parse().expect("a network")],
         allowed_addresses: Vec::new(),
         dns_rules: Vec::new(),
+        signature_rules: Vec::new(),
         isolated: Default::default(),
         encryption: Default::default(),
         key_epoch: Default::default(),

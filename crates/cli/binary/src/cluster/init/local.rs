@@ -163,6 +163,7 @@ fn initialize(global: &Global, args: &InitArgs) -> Outcome {
             previous_lease: None,
             allowed_addresses: Vec::new(),
             dns_rules: Vec::new(),
+            signature_rules: Vec::new(),
         },
     };
     let as_owner = AsOwner::of(&args.data_dir)?;

@@ -285,6 +285,8 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
         remove_floating_pools: args.remove_floating_pool.iter().map(ToString::to_string).collect(),
         set_dns_rules: dns_rules.map(ToString::to_string).collect(),
         remove_dns_rules: args.remove_dns_rule.clone(),
+        set_signature_rule: None,
+        remove_signature_rule: None,
     };
     // A repeated removal fails.
     let idempotency = match args.disallow_address.is_empty() && args.remove_dns_rule.is_empty() {

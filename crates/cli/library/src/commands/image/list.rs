@@ -32,8 +32,8 @@ pub struct ListArgs {
     /// Filter output: reference=PATTERN, dangling=true|false, before=IMAGE, since=IMAGE
     #[arg(short, long, value_name = "FILTER", value_parser = Filter::parse)]
     filter: Vec<Filter>,
-    /// Ignored; builds create no intermediate images
-    #[arg(short, long, hide = true)]
+    /// Also show signatures and attestations
+    #[arg(short, long)]
     all: bool,
     /// Ignored; digests are always shown
     #[arg(long, hide = true)]
@@ -180,9 +180,13 @@ fn matches(text: &[u8], pattern: &[u8]) -> bool {
 
 /// Lists images.
 pub async fn run(global: &Global, args: &ListArgs) -> Outcome {
-    let _ = (args.all, args.digests);
+    let _ = args.digests;
     let client = Client::open(global).await?;
     let (mut images, tags) = client.images().await?;
+    images.retain(|image| {
+        let own = tags.iter().filter(|tag| tag.digest == image.digest);
+        args.all || !image.is_attachment(own.map(|tag| tag.reference.as_str()))
+    });
     images.sort_by_key(|image| std::cmp::Reverse(image.created_at));
     let requested = Selector::new(args, &images, &tags)?;
     if args.quiet {

@@ -1,6 +1,7 @@
 //! `gantry image`: manages images.
 
 pub mod list;
+mod policy;
 mod store;
 pub mod transfer;
 
@@ -52,6 +53,9 @@ pub enum Command {
     Du(disk_usage::UsageArgs),
     /// Check the integrity of all images on a node
     Verify(store::VerifyArgs),
+    /// Manage the rules that require signed images
+    #[command(subcommand)]
+    Policy(policy::Command),
 }
 
 #[derive(Debug, Args)]
@@ -139,6 +143,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
         Command::Prune(args) => store::prune(global, &args).await,
         Command::Du(args) => disk_usage::usage(global, &args).await,
         Command::Verify(args) => store::verify(global, &args).await,
+        Command::Policy(command) => policy::run(global, command).await,
     }
 }
 

@@ -1,0 +1,152 @@
+//! Which images the signature rules apply to, and which satisfy them.
+
+use gantry_leader::signatures::{Subject, new_uses};
+use gantry_model::object::{BaseEvidence, ImageEvidence, SignatureRule, TagRecord};
+use gantry_model::spec::ImageMount;
+use gantry_model::{NodeId, Timestamp};
+use gantry_state::{Object, Op, Transaction};
+use serde_json::{Value, json};
+
+use super::{Cluster, admission, application, name, one_off, spec};
+
+const KEY: &str = "MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEL8iMfJgZz8o4e/50Iz72wt4kyp3X\
+                   mDSbgHWgmrJ//LH6/ivUi5K761gWXqBKCxuCwQ3p3qrK2+Pwatb15BzGCg==";
+
+fn digest(digit: &str) -> String {
+    format!("sha256:{}", digit.repeat(64))
+}
+
+fn rule(field: &str, value: Value) -> SignatureRule {
+    let mut rule = json!({ "name": "release", "images": ["*"], "keys": [KEY] });
+    rule[field] = value;
+    serde_json::from_value(rule).expect("a valid rule")
+}
+
+fn set_rule(cluster: &mut Cluster, rule: SignatureRule) {
+    let mut record = cluster.state.cluster().expect("it exists").clone();
+    record.config.signature_rules = vec![rule];
+    cluster.commit(&Transaction::new(Timestamp(1), vec![Op::put(record)]));
+}
+
+/// Tags a second image.
+fn add_tag(cluster: &mut Cluster, reference: &str) {
+    let mut image = cluster.state.image(&digest("1")).expect("it exists").clone();
+    image.digest = digest("2");
+    image.config_digest = digest("2");
+    let tag = TagRecord {
+        reference: reference.to_string(),
+        digest: digest("2"),
+        updated_at: Timestamp(1),
+    };
+    cluster.commit(&Transaction::new(
+        Timestamp(1),
+        vec![Op::put(image), Op::put(Object::Tag(tag))],
+    ));
+}
+
+fn subject(cluster: &Cluster, image: &str) -> Subject {
+    Subject::new(&cluster.state, Some(&name("shop")), &[image.to_string()], &digest("2"))
+}
+
+fn checked(cluster: &Cluster, decision: &admission::Decision) -> Vec<String> {
+    let uses = new_uses(&cluster.state, &decision.transaction);
+    uses.iter().map(|used| used.digest.to_string()).collect()
+}
+
+#[test]
+fn only_a_digest_that_is_new_to_a_service_is_checked() {
+    let mut cluster = Cluster::new();
+    add_tag(&mut cluster, "docker.io/library/app:2");
+    cluster.apply(&application(&[("web", spec())]));
+    set_rule(&mut cluster, rule("namespaces", json!(["shop"])));
+    let mut mounting = spec();
+    mounting.template.containers[0].spec.image_mounts.push(ImageMount {
+        image: "app:2".to_string(),
+        image_digest: None,
+        target: "/data".to_string(),
+        subpath: None,
+    });
+    for (service, expected) in [(("web", mounting), "2"), (("run", one_off("web", spec())), "1")] {
+        let decision = admission::apply(&cluster.state, &cluster.env, &application(&[service]), false).unwrap();
+        assert_eq!(checked(&cluster, &decision), [digest(expected)]);
+    }
+
+    let mut updated = spec();
+    updated.template.containers[0].spec.image = "app:2".to_string();
+    cluster.apply(&application(&[("web", updated)]));
+    let rollback = admission::rollback(&cluster.state, &cluster.env, &cluster.service("web"), 1).unwrap();
+    assert_eq!(checked(&cluster, &rollback), [digest("1")]);
+    set_rule(&mut cluster, rule("namespaces", json!(["blog"])));
+    assert!(checked(&cluster, &rollback).is_empty());
+}
+
+#[test]
+fn no_spelling_and_no_other_tag_hides_an_image() {
+    let mut cluster = Cluster::new();
+    let rule = rule("images", json!(["ghcr.io/acme/*", "nginx", "host:5000/web"]));
+    set_rule(&mut cluster, rule.clone());
+    for image in [
+        "GHCR.io/acme/web",
+        "ghcr.io:0443/acme/web",
+        "registry-1.docker.io/library/nginx",
+        "INDEX.docker.io:443/nginx",
+        "gantry.local/shop/nginx",
+        "gantry.local/shop/host_5000/web",
+    ] {
+        assert!(rule.covers(&subject(&cluster, image).names), "{image}");
+    }
+    for number in 0..10 {
+        add_tag(&mut cluster, &format!("a.example/copy{number}:1"));
+    }
+    add_tag(&mut cluster, "gantry.local/blog/nginx:1");
+    assert!(!rule.covers(&subject(&cluster, "copy").names));
+    add_tag(&mut cluster, "ghcr.io/acme/web:1");
+    assert!(rule.covers(&subject(&cluster, "copy").names));
+}
+
+#[test]
+fn an_exemption_needs_the_origin_and_not_the_name() {
+    let rules = [rule("exempt", json!(["postgres", "ghcr.io/*"]))];
+    let mut subject = subject(&Cluster::new(), "postgres:17");
+    for (origin, violations) in [("docker.io/ghcr.io/web", 1), ("docker.io/library/postgres", 0)] {
+        subject.verification.evidence.origins.insert(origin.to_string());
+        assert_eq!(subject.violated(&rules).len(), violations, "{origin}");
+    }
+}
+
+#[test]
+fn a_build_needs_a_named_builder_and_accepted_base_images() {
+    let rules = [rule("builders", json!([NodeId(1)]))];
+    for (builder, key_of_base, violations) in [(1, KEY, 0), (2, KEY, 1), (1, "a removed key", 1)] {
+        let mut subject = subject(&Cluster::new(), "web");
+        subject.verification.evidence.builder = Some(NodeId(builder));
+        subject.verification.bases.push(BaseEvidence {
+            image: "base".to_string(),
+            names: Default::default(),
+            evidence: ImageEvidence {
+                keys: [key_of_base.to_string()].into(),
+                ..ImageEvidence::default()
+            },
+        });
+        assert_eq!(subject.violated(&rules).len(), violations, "{builder} {key_of_base}");
+    }
+}
+
+#[test]
+fn a_rule_that_would_not_work_is_refused() {
+    let mut record = Cluster::new().state.cluster().unwrap().clone();
+    record.config.signature_rules = vec![rule("images", json!(["*", "docker.io/*", "nginx", "host:5000/*"]))];
+    assert!(record.validate().is_ok());
+    for (field, value, reason) in [
+        ("keys", json!([]), "keyless signatures are not supported"),
+        ("keys", json!(["AAAA"]), "P-256"),
+        ("images", json!(["nginx:1"]), "not a repository"),
+        ("images", json!(["ghcr.io"]), "not a repository"),
+        ("images", json!(["GHCR.io/*"]), "not a repository"),
+        ("exempt", json!(["postgres*"]), "anyone's registry"),
+    ] {
+        record.config.signature_rules = vec![rule(field, value)];
+        let error = record.validate().unwrap_err().into_error("rules");
+        assert!(error.reason.contains(reason), "{error}");
+    }
+}

@@ -205,7 +205,9 @@ fn resources() -> Vec<Resource> {
         ..Rule::default()
     };
     let cluster_scoped = [
-        Spec::Namespace(Default::default()),
+        Spec::Namespace(record(
+            json!({ "expiry": { "lifetime": 900_000, "renewed_at": AT, "rule": "pulls" } }),
+        )),
         Spec::User(Default::default()),
         Spec::AccessToken(AccessTokenSpec {
             user: UserRef {

@@ -12,7 +12,7 @@ use gantry_model::{ApiError, Name, Timestamp};
 use gantry_state::State;
 
 use crate::context::Context;
-use crate::oidc::{self, Claims, OidcError, Person};
+use crate::oidc::{self, Claims, OidcError, Profile};
 
 /// An ID token whose signature and claims have been verified.
 #[derive(Debug, Clone)]
@@ -20,7 +20,7 @@ pub struct IdToken {
     provider: Name,
     /// The issuer and the client that the provider had then.
     registration: (String, String),
-    person: Person,
+    profile: Profile,
     issued_at: Timestamp,
     pub expires_at: Timestamp,
 }
@@ -86,7 +86,7 @@ impl IdToken {
         Ok(Self {
             provider: provider.name.clone(),
             registration: (provider.issuer.url.clone(), provider.client_id.clone()),
-            person: Person::of(state, provider, claims)?,
+            profile: Profile::of(state, provider, claims)?,
             issued_at: oidc::time_claim(claims, "iat").unwrap_or(Timestamp(0)),
             expires_at: oidc::time_claim(claims, "exp").unwrap_or(Timestamp(0)),
         })
@@ -110,12 +110,12 @@ impl IdToken {
         }
         // A recovery may have lost a revocation.
         let recovered_at = state.recovery().map(|recovery| recovery.at);
-        let revoked_at = provider.revoked_at.get(&self.person.user).copied();
+        let revoked_at = provider.revoked_at.get(&self.profile.user).copied();
         if Some(self.issued_at) <= revoked_at.max(recovered_at) {
-            return Err(refused(format!("was revoked for {}", self.person.user)).hint("sign in again"));
+            return Err(refused(format!("was revoked for {}", self.profile.user)).hint("sign in again"));
         }
-        self.person.require_role(state)?;
-        Ok(Principal::external(&self.person.user, &self.person.groups))
+        self.profile.require_role(state)?;
+        Ok(Principal::external(&self.profile.user, &self.profile.groups))
     }
 }
 

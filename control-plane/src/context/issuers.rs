@@ -22,7 +22,7 @@ const ISSUERS_MAX: usize = 256;
 /// Source addresses share this many token buckets, which bounds both the memory and the total rate.
 const BUCKETS: u64 = 64;
 
-/// The time in which a bucket gains a token. Twenty people behind one address can then wait in the device flow.
+/// The time in which a bucket gains a token. Twenty users behind one address can then wait in the device flow.
 const TOKEN_INTERVAL_MS: u64 = 250;
 
 /// The size of a bucket.

@@ -29,7 +29,7 @@ use sha2::{Digest, Sha256};
 use tokio::sync::mpsc;
 use url::{Url, form_urlencoded};
 
-use super::person::Person;
+use super::profile::Profile;
 use super::{discovery, http, token};
 use crate::context::Context;
 use crate::context::issuers::{Discovery, OidcError};
@@ -210,7 +210,7 @@ impl<'a> Client<'a> {
         })
     }
 
-    /// Asks once whether the person has approved a device code. `oauth2` would go on polling, which is left to the anonymous caller.
+    /// Asks once whether the user has approved a device code. `oauth2` would go on polling, which is left to the anonymous caller.
     pub async fn poll_device(&self, device_code: &str) -> Result<Tokens, OidcError> {
         let started =
             json!({"device_code": device_code, "user_code": "", "verification_uri": "about:blank", "expires_in": 60});
@@ -244,7 +244,7 @@ impl<'a> Client<'a> {
     }
 
     /// Verifies the ID token, if there is one. A strict provider reports the name and the groups only at its userinfo endpoint.
-    pub async fn person(&self, tokens: &Tokens) -> Result<Person, OidcError> {
+    pub async fn profile(&self, tokens: &Tokens) -> Result<Profile, OidcError> {
         let provider = self.provider;
         let mut claims = match &tokens.id {
             Some(id) => token::verify(self.context, &provider.issuer, id, &provider.client_id).await?,
@@ -265,7 +265,7 @@ impl<'a> Client<'a> {
                 claims[name] = value;
             }
         }
-        Person::of(&self.context.raft.state(), provider, &claims)
+        Profile::of(&self.context.raft.state(), provider, &claims)
     }
 
     fn code_of(&self, request: &FinishSignInRequest) -> Result<String, OidcError> {

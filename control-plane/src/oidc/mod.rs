@@ -1,12 +1,12 @@
 //! The client side of OpenID Connect. See `docs/design/sign-in.md`.
 //!
 //! **Invariant:** only an issuer that an admin has configured is contacted, never a URL from a token.
-//! Out of scope: what a verified person may do (`access`), and sessions (`operations::sign_in`).
+//! Out of scope: what a verified user may do (`access`), and sessions (`operations::sign_in`).
 
 mod discovery;
 mod flows;
 mod http;
-mod person;
+mod profile;
 mod token;
 
 use std::net::IpAddr;
@@ -17,7 +17,7 @@ use crate::context::Context;
 pub use crate::context::issuers::OidcError;
 pub use discovery::discover;
 pub use flows::{Client, Tokens};
-pub use person::Person;
+pub use profile::Profile;
 pub use token::{CLOCK_SKEW_MAX, Claims, has_audience, time_claim, unverified_claims, verify, verify_cached};
 
 /// Counts a request by which an anonymous caller makes this server contact an issuer or write to its log.

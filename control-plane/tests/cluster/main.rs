@@ -18,6 +18,7 @@ mod resources;
 mod servers;
 mod service_resources;
 mod services;
+mod sign_in;
 mod summaries;
 mod users;
 mod versions;

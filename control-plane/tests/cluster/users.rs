@@ -35,11 +35,11 @@ async fn watch(client: &Client, namespace: &str, kind: Kind) -> Result<(Streamin
     Ok((stream, count))
 }
 
-async fn watch_services(client: &Client) -> Streaming<WatchEvent> {
+pub async fn watch_services(client: &Client) -> Streaming<WatchEvent> {
     watch(client, "shop", Kind::Service).await.expect("the watch opens").0
 }
 
-async fn assert_aborted(mut stream: Streaming<WatchEvent>) {
+pub async fn assert_aborted(mut stream: Streaming<WatchEvent>) {
     let next = tokio::time::timeout(DEADLINE, stream.message()).await;
     next.expect("the watch ends").expect_err("the watch ends with an error");
 }

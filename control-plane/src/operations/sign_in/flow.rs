@@ -1,4 +1,4 @@
-//! The calls with which a person signs in. They need no credential, so each is bounded in size and rate.
+//! The calls with which a user signs in. They need no credential, so each is bounded in size and rate.
 //!
 //! # Example
 //!
@@ -18,7 +18,7 @@ use prost::Message;
 
 use super::{providers, sessions};
 use crate::context::Context;
-use crate::oidc::{self, Client, OidcError, Person, Tokens};
+use crate::oidc::{self, Client, OidcError, Profile, Tokens};
 
 /// Maximum size of a request, most of which is passed on to the provider.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
@@ -62,10 +62,10 @@ pub async fn finish(
         ..sessions::audit_record(context, verb::CREATE, &source.to_canonical().to_string())
     };
     let result = match Box::pin(redeem(context, &provider, request)).await {
-        Ok((person, tokens)) => {
+        Ok((profile, tokens)) => {
             // A refusal stays anonymous, or each account of a public provider would get its own share of the audit log.
-            audit.name.clone_from(&person.user);
-            open_session(context, &provider, &person, tokens, &audit).await
+            audit.name.clone_from(&profile.user);
+            open_session(context, &provider, &profile, tokens, &audit).await
         }
         Err(error)
             if request.redirect_uri.is_empty()
@@ -122,19 +122,19 @@ async fn redeem(
     context: &Context,
     provider: &Provider,
     request: &FinishSignInRequest,
-) -> Result<(Person, Tokens), OidcError> {
+) -> Result<(Profile, Tokens), OidcError> {
     let client = Client::open(context, provider).await?;
     let tokens = match request.redirect_uri.is_empty() {
         true => client.poll_device(&request.flow_secret).await?,
         false => client.finish_in_browser(request).await?,
     };
-    Ok((client.person(&tokens).await?, tokens))
+    Ok((client.profile(&tokens).await?, tokens))
 }
 
 async fn open_session(
     context: &Context,
     provider: &Provider,
-    person: &Person,
+    profile: &Profile,
     tokens: Tokens,
     audit: &AuditRecord,
 ) -> Result<FinishSignInReply, ApiError> {
@@ -149,18 +149,18 @@ async fn open_session(
     };
     let (secret, mut session) = sessions::new_session(
         context.env.as_ref(),
-        person.user.clone(),
-        person.groups.clone(),
+        profile.user.clone(),
+        profile.groups.clone(),
         provider.session_ttl,
     );
     session.grant = Some(ProviderGrant::confirmed(
         provider,
-        &person.subject,
+        &profile.subject,
         token,
         session.created_at,
     ));
     let decide = |state: &State| {
-        person.require_role(state)?;
+        profile.require_role(state)?;
         decide_session(state, provider, &session, audit)
     };
     context.commit(decide).await?;

@@ -31,7 +31,7 @@ use tokio::task::JoinHandle;
 use super::sessions;
 use crate::context::Context;
 use crate::context::watch_engine::Follower;
-use crate::oidc::{Client, OidcError, Person, Tokens};
+use crate::oidc::{Client, OidcError, Profile, Tokens};
 
 /// Minimum time between two passes, each of which visits every session.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -134,9 +134,9 @@ async fn recheck(context: &Context, provider: &Provider, claimed: Session) {
     let Some(grant) = &mut session.grant else { return };
     let asked_at = context.env.now();
     let ops = match ask(context, provider, &claimed.user, grant).await {
-        Ok(person) => {
-            *grant = ProviderGrant::confirmed(provider, &person.subject, grant.token.clone(), asked_at);
-            session.groups = person.groups;
+        Ok(profile) => {
+            *grant = ProviderGrant::confirmed(provider, &profile.subject, grant.token.clone(), asked_at);
+            session.groups = profile.groups;
             vec![Op::put(session)]
         }
         Err(error) if is_final(&error) => {
@@ -183,7 +183,7 @@ async fn ask(
     provider: &Provider,
     user: &str,
     grant: &mut ProviderGrant,
-) -> Result<Person, OidcError> {
+) -> Result<Profile, OidcError> {
     let client = Client::open(context, provider).await?;
     let tokens = match &grant.token {
         ProviderToken::Refresh(token) => client.refresh(token.text()).await?,
@@ -195,11 +195,11 @@ async fn ask(
     if let Some(rotated) = &tokens.refresh {
         grant.token = ProviderToken::Refresh(Bytes64(rotated.clone().into_bytes()));
     }
-    let person = client.person(&tokens).await?;
-    if person.subject != grant.subject || person.user != user {
+    let profile = client.profile(&tokens).await?;
+    if profile.subject != grant.subject || profile.user != user {
         return Err(OidcError::Mismatch("reported user"));
     }
-    Ok(person)
+    Ok(profile)
 }
 
 /// Returns whether the provider has withdrawn the grant, so that no later attempt can succeed.

@@ -32,7 +32,7 @@ pub mod verb {
     /// Deletes the selected objects through the Kubernetes API.
     pub const DELETE_COLLECTION: &str = "deletecollection";
     /// Acts as another user, group or service account in the Kubernetes API.
-    pub const IMPERSONATE: &str = "impersonate";
+    pub const IMPERSONATE: &str = "imuserate";
     /// Deletes an object.
     pub const DELETE: &str = "delete";
     /// Binds a role without having its permissions.
@@ -107,7 +107,7 @@ pub mod resource {
     pub const BACKUPS: &str = "backups";
     /// Notification channels, which receive the problems of all namespaces.
     pub const NOTIFICATIONS: &str = "notifications";
-    /// The providers at which people sign in. Writing one is equivalent to being any of its users.
+    /// The providers at which users sign in. Writing one is equivalent to being any of its users.
     pub const IDENTITY_PROVIDERS: &str = "identityproviders";
     /// The sessions of those who have signed in.
     pub const SESSIONS: &str = "sessions";

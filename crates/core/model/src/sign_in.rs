@@ -29,7 +29,7 @@ pub struct Issuer {
     pub ca_pem: String,
 }
 
-/// An issuer at which people sign in, and the cluster's registration there.
+/// An issuer at which users sign in, and the cluster's registration there.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Provider {

@@ -150,7 +150,7 @@ async fn add(global: &Global, client: &Client, args: &AddArgs) -> Outcome {
         access::warn_of_binding(&client.access().bind_role(binding).await?);
     }
     output::note(&format!(
-        "Added provider {name}. Only people with a role can sign in: grant one with `gantry role bind ROLE --group {name}:GROUP`."
+        "Added provider {name}. Only users with a role can sign in: grant one with `gantry role bind ROLE --group {name}:GROUP`."
     ));
     if let Some(root) = Config::from(global).roots()?.first()
         && let Ok(server) = client.reachable_server().await

@@ -155,3 +155,26 @@ fn a_volume_in_use_is_not_replaced_before_its_node_has_reported_it() {
     cluster.commit(&Transaction::new(Timestamp(3), vec![Op::put(Object::Replica(replica))]));
     assert!(matches!(copies::verdict(&cluster.state, &record), Verdict::Disputed(_)));
 }
+
+#[test]
+fn a_session_from_before_the_recovery_gives_no_access() {
+    let mut cluster = recovered();
+    for (recovered_at, is_active) in [(None, false), (Some(Timestamp(1)), true)] {
+        let session = gantry_model::sign_in::Session {
+            id: gantry_model::TokenId(1),
+            secret_sha256: String::new(),
+            user: "corp:ann".to_string(),
+            groups: Vec::new(),
+            created_at: Timestamp(0),
+            expires_at: Timestamp(9),
+            recovered_at,
+            grant: None,
+        };
+        cluster.commit(&Transaction::new(Timestamp(2), vec![Op::put(session.clone())]));
+        assert_eq!(
+            cluster.state.active_session(session.id, Timestamp(2)).is_some(),
+            is_active
+        );
+        assert!(!cluster.state.is_lost_identity(&session.certificate_id()));
+    }
+}

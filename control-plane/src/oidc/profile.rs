@@ -22,7 +22,7 @@ const GROUPS_MAX: usize = 100;
 
 /// Whom a provider has vouched for.
 #[derive(Debug, Clone)]
-pub struct Person {
+pub struct Profile {
     /// The claim `sub`.
     pub subject: String,
     /// The name, with the provider's prefix.
@@ -31,7 +31,7 @@ pub struct Person {
     pub groups: Vec<String>,
 }
 
-impl Person {
+impl Profile {
     /// Reads verified claims, by the rules of kube-apiserver.
     pub fn of(state: &State, provider: &Provider, claims: &Claims) -> Result<Self, OidcError> {
         let user = qualified(provider, &claims[&provider.username_claim]);
@@ -57,7 +57,7 @@ impl Person {
         Ok(Self { subject, user, groups })
     }
 
-    /// Refuses a person whom no binding names. A public provider vouches for everyone who has an account there.
+    /// Refuses a user whom no binding names. A public provider vouches for everyone who has an account there.
     pub fn require_role(&self, state: &State) -> Result<(), ApiError> {
         let is_named = subjects(state).any(|subject| match subject {
             Subject::User(user) => *user == self.user,

@@ -38,7 +38,7 @@ class Hosts:
             (self.home / name).mkdir()
         (self.home / "bin/gantry").symlink_to(BINARY)
         (self.home / ".docker/cli-plugins").symlink_to(CACHE / "docker/cli-plugins")
-        (self.home / ".state").write_text("cd /srv/shop\n")
+        (self.home / ".state").write_text(f"export LAB={lab.name}; cd /srv/shop\n")
         self.add_names(WORKSTATION)
 
     def control(self, *arguments):

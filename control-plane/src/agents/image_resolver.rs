@@ -140,6 +140,7 @@ fn tag_request(pull: &Pull) -> FetchManifestRequest {
         reference: pull.reference.to_string(),
         registry_auth: credentials(pull).to_proto(),
         namespace: pull.namespace.to_string(),
+        document_path: String::new(),
     }
 }
 

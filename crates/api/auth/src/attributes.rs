@@ -32,7 +32,7 @@ pub mod verb {
     /// Deletes the selected objects through the Kubernetes API.
     pub const DELETE_COLLECTION: &str = "deletecollection";
     /// Acts as another user, group or service account in the Kubernetes API.
-    pub const IMPERSONATE: &str = "imuserate";
+    pub const IMPERSONATE: &str = "impersonate";
     /// Deletes an object.
     pub const DELETE: &str = "delete";
     /// Binds a role without having its permissions.

@@ -83,9 +83,7 @@ impl Check {
         } else {
             let _permit = requests.acquire().await.expect("the semaphore is never closed");
             let asking = timeout(REQUEST_TIMEOUT, self.ask_registry(context, &state, &group, &mut pull));
-            asking
-                .await
-                .map_err(|_| ApiError::new(ErrorCode::Timeout, "", "the registry has not responded in time"))??
+            asking.await.map_err(|_| no_response())??
         };
         let now = context.env.now();
         if let Some(opens_at) = group.window_opens_at(now).filter(|at| *at > now) {
@@ -96,6 +94,9 @@ impl Check {
         }
         if candidate.image != group.first().spec.main_image() {
             reject_unreviewed(context, &state, &candidate)?;
+        }
+        if cluster_name.is_none() {
+            confirm_origin(context, &state, &group, &pull).await?;
         }
         let followed = (group.first().applied_image().to_string(), group.settings.clone());
         let node = pull.node(&state, group.first()).cloned();
@@ -158,6 +159,27 @@ impl Check {
             digest: image.to_string(),
         })
     }
+}
+
+/// Checks that Docker Hub has the running image, if nothing else says that the image is from there.
+async fn confirm_origin(context: &Context, state: &State, group: &Group<'_>, pull: &Pull) -> Result<(), ApiError> {
+    let Some(reference) = group.implied_origin() else {
+        return Ok(());
+    };
+    let mut running = pull.clone();
+    running.reference = reference;
+    let resolver = Pull::resolver(state, group.first())?;
+    let asking = Box::pin(image_resolver::tagged_digest(context, &running, resolver));
+    let answer = timeout(REQUEST_TIMEOUT, asking).await.map_err(|_| no_response())?;
+    answer.map(drop).map_err(|error| {
+        let reason = format!("the running image may not be from Docker Hub: {}", error.reason);
+        let hint = "set pull_policy: never to follow the cluster's tag, or begin the image with docker.io/";
+        ApiError::new(error.code, "", reason).hint(hint)
+    })
+}
+
+fn no_response() -> ApiError {
+    ApiError::new(ErrorCode::Timeout, "", "the registry has not responded in time")
 }
 
 fn group_of(state: &State, service: ServiceId) -> Result<Group<'_>, ApiError> {

@@ -19,7 +19,7 @@ use gantry_model::event::EventKind;
 use gantry_model::object::{ConditionKind, Rollout, Service, ServiceStatus, Suspension};
 use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};
 use gantry_model::spec::{CronSpec, DependencyCondition, FollowSpec, PullPolicy, ServiceSpec};
-use gantry_model::{ApiError, ImageReference, Name, ServiceId, Timestamp};
+use gantry_model::{ApiError, ImageReference, Name, REGISTRY_DEFAULT, ServiceId, Timestamp};
 use gantry_reconcile::{local_time, next_run};
 use gantry_state::{Key, Op, State, Transaction};
 
@@ -105,6 +105,19 @@ impl<'a> Group<'a> {
             .map(|tag| tag.reference.clone())
             .filter(|name| Some(name) != pulled_as.as_ref());
         built.or_else(|| (!pull.asks_registry).then(|| pull.reference.to_string()))
+    }
+
+    /// Returns the running image by its digest, if its name only implies Docker Hub. It may have been built, loaded or pushed here, and
+    /// then the repository of that name is a stranger's.
+    #[must_use]
+    pub fn implied_origin(&self) -> Option<ImageReference> {
+        let spec = &self.first().spec;
+        let reference: ImageReference = spec.main_image().parse().ok()?;
+        let host = spec.main_image().split('/').next();
+        if reference.registry() != REGISTRY_DEFAULT || host == Some(REGISTRY_DEFAULT) {
+            return None;
+        }
+        format!("{}@{}", reference.name(), spec.main_digest()?).parse().ok()
     }
 
     /// Returns the running image with the newest of `tags` that the range allows. It is never older than that of a member.

@@ -240,3 +240,13 @@ fn settings_that_cannot_work_are_invalid() {
         assert!(following(settings.clone()).validate().is_err(), "{settings}");
     }
 }
+
+#[test]
+fn a_name_without_a_registry_does_not_prove_that_the_image_is_from_docker_hub() {
+    assert!(group(&deploy(&pair())).implied_origin().is_none());
+    let mut web = following(json!({}));
+    web.template.first_mut().spec.image = "app:1".to_string();
+    let cluster = deploy(&application(&[("web", web)]));
+    let origin = group(&cluster).implied_origin().unwrap();
+    assert_eq!(origin.to_string(), format!("docker.io/library/app@{}", digest("1")));
+}

@@ -98,7 +98,7 @@ impl Check {
         if cluster_name.is_none() {
             confirm_origin(context, &state, &group, &pull).await?;
         }
-        let followed = (group.first().applied_image().to_string(), group.settings.clone());
+        let basis = group.basis();
         let node = pull.node(&state, group.first()).cloned();
         drop(group);
         drop(state);
@@ -109,7 +109,7 @@ impl Check {
         }
         let decide = |state: &State| {
             let group = group_of(state, self.service)?;
-            if (group.first().applied_image().to_string(), group.settings.clone()) != followed {
+            if group.basis() != basis {
                 return Err(ApiError::conflict("", "the service has changed during the check"));
             }
             group.release(context.env.as_ref(), &candidate, cluster_name.is_none())

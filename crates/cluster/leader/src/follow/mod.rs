@@ -79,6 +79,16 @@ impl<'a> Group<'a> {
         self.members[0]
     }
 
+    /// Returns what a candidate depends on. One that was found before this changed may be older than what a user has released since.
+    #[must_use]
+    pub fn basis(&self) -> (FollowSpec, Vec<(ServiceId, u32, String)>) {
+        let members = self
+            .members
+            .iter()
+            .map(|member| (member.id, member.revision, member.applied_image().to_string()));
+        (self.settings.clone(), members.collect())
+    }
+
     /// Returns the pull of the running image. It has that image's platform, so that the digest does not depend on the node that pulls.
     #[must_use]
     pub fn pull(&self) -> Option<Pull> {
@@ -177,6 +187,8 @@ impl<'a> Group<'a> {
             let name = &member.name;
             if member.suspension == Some(Suspension::Stopped) || member.is_undone() {
                 Some(format!("{name} is stopped"))
+            } else if !member.quarantine.is_empty() {
+                Some(format!("{name} is quarantined"))
             } else if is_rolling_out(self.state, member) {
                 Some(format!("waiting for the rollout of {name}"))
             } else if !self.settings.host_access && policy::has_host_access(self.state, member) {

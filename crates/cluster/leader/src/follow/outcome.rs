@@ -61,9 +61,16 @@ impl Group<'_> {
         if let Some(spec) = restored {
             let namespace = &self.first().namespace;
             let tag = private_tag(namespace, self.first().spec.main_image()).and_then(|name| state.tag(&name));
+            // The next apply would take the image from a service that it works for.
+            let is_kept = state.services_in(namespace).any(|other| {
+                let mut written = decision.transaction.ops.iter().filter_map(Op::service);
+                other.follow().is_some()
+                    && tag.is_some_and(|tag| other.spec.main_digest() == Some(tag.digest.as_str()))
+                    && written.all(|service| service.id != other.id)
+            });
             if let Some(digest) = spec
                 .main_digest()
-                .filter(|digest| tag.is_some() && state.image(digest).is_some())
+                .filter(|digest| tag.is_some() && !is_kept && state.image(digest).is_some())
             {
                 self.move_tag(spec.main_image(), digest, &mut decision.transaction);
             }

@@ -250,3 +250,38 @@ fn a_name_without_a_registry_does_not_prove_that_the_image_is_from_docker_hub() 
     let origin = group(&cluster).implied_origin().unwrap();
     assert_eq!(origin.to_string(), format!("docker.io/library/app@{}", digest("1")));
 }
+
+#[test]
+fn a_release_of_the_same_tag_outdates_a_check() {
+    let mut cluster = deploy(&pair());
+    let before = group(&cluster).basis();
+    let mut push = Transaction::new(cluster.env.now(), Vec::new());
+    point_tag(&cluster.state, IMAGE, &digest("3"), "a test", &mut push);
+    cluster.commit(&push);
+    assert_eq!(group(&cluster).basis(), before);
+    cluster.apply(&pair());
+    assert_ne!(group(&cluster).basis(), before);
+}
+
+#[test]
+fn an_update_lifts_no_quarantine() {
+    let mut cluster = deploy(&pair());
+    cluster.edit("worker", |service| service.quarantine = "a panic".into());
+    assert_refused(&mut cluster, "2", "worker is quarantined");
+}
+
+#[test]
+fn an_apply_after_a_rollback_leaves_another_group_its_update() {
+    let project = application(&[
+        ("web", following(json!({}))),
+        ("worker", following(json!({"keeps_failed": true}))),
+    ]);
+    let mut cluster = deploy(&project);
+    update(&mut cluster, IMAGE, "2").unwrap();
+    cluster.apply(&project);
+    assert_runs(&cluster, "worker", "2");
+    end_rollout(&mut cluster, "web", "failed");
+    cluster.apply(&project);
+    assert_runs(&cluster, "web", "1");
+    assert_runs(&cluster, "worker", "2");
+}

@@ -86,6 +86,7 @@ pub(super) async fn prepare_container(
             target.spec.image
         )));
     }
+    require_digests(&node, &item.namespace, &target.spec)?;
     if target.spec.writable_layer == WritableLayer::Discard && item.spec.behavior.temporary_anonymous_volumes() {
         shared.drivers.volumes.discard_anonymous(id).await?;
     }
@@ -459,6 +460,18 @@ fn volume_owner(item: &ReplicaAssignment, container: &Container) -> VolumeOwner 
             .then(|| (anonymous_prefix(item.service, item.slot), suffix)),
         external: item.spec.external_volumes.to_vec(),
     }
+}
+
+/// Servers verify the signatures of digests, so a rule forbids resolving a name on the node.
+fn require_digests(node: &NodeAssignment, namespace: &Name, container: &ContainerSpec) -> Result<(), PrepareError> {
+    let mut enforced = node.signature_rules.iter().filter(|rule| !rule.only_warns);
+    if let Some(rule) = enforced.find(|rule| rule.applies_in(Some(namespace)))
+        && let Some((image, _)) = container.images().find(|(_, digest)| digest.is_none())
+    {
+        let reason = format!("image {image} has no digest to verify for signature rule {}", rule.name);
+        return Err(PrepareError::Blocked(reason));
+    }
+    Ok(())
 }
 
 async fn mount_images(shared: &Shared, namespace: &str, container: &ContainerSpec) -> Result<Vec<ReadyMount>, Failure> {

@@ -159,3 +159,21 @@ async fn a_replica_waits_for_the_device_of_a_forgotten_one_unless_both_fit() {
     agent.until_phase(3, Phase::Running).await;
     agent.stop().await;
 }
+
+#[tokio::test]
+async fn a_signature_rule_forbids_an_image_without_a_digest() {
+    let fixture = Fixture::new();
+    let mut node = crate::testing::node();
+    node.signature_rules = serde_json::from_value(json!([{"name": "release", "images": ["*"]}])).expect("a rule");
+    let mut agent = fixture.start();
+    agent.begin_session().await;
+    agent.send_full(vec![]).await;
+    agent.send_delta(vec![Assignment::Node(node)], vec![]).await;
+    agent.send_delta(vec![Assignment::Replica(replica(1))], vec![]).await;
+    agent.until_phase(1, Phase::Preparing).await;
+    until("it names the rule", || {
+        agent.observed(1).message.contains("rule release")
+    })
+    .await;
+    assert!(fixture.machine.container(1).is_none());
+}

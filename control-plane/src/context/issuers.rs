@@ -28,6 +28,9 @@ const TOKEN_INTERVAL_MS: u64 = 250;
 /// The size of a bucket.
 const BURST: u64 = 100;
 
+/// How long usable keys are not fetched after a failure, so that few requests wait for an issuer that hangs.
+const RETRY_AFTER: DurationMs = DurationMs::secs(60);
+
 /// The issuers that this server has contacted, and how often anonymous callers have made it do so.
 #[derive(Default)]
 pub struct Issuers {
@@ -42,17 +45,10 @@ pub struct Issuers {
 pub struct CachedIssuer {
     /// The result of the last successful fetch.
     pub discovery: ArcSwapOption<Discovery>,
-    /// Locked during a fetch, so that only one runs.
-    pub fetches: tokio::sync::Mutex<Fetches>,
-}
-
-/// The latest fetches from an issuer. Times are monotonic.
-#[derive(Default)]
-pub struct Fetches {
-    /// When the next may start.
-    pub next_at: DurationMs,
-    /// When the last one has failed, and why.
-    pub failure: Option<(DurationMs, OidcError)>,
+    /// The monotonic time at which the last fetch has failed, and why; `None` after a success.
+    pub failure: ArcSwapOption<(DurationMs, OidcError)>,
+    /// The monotonic time at which the next fetch may start. Locked during a fetch, so that only one runs.
+    pub next_fetch_at: tokio::sync::Mutex<DurationMs>,
 }
 
 /// The configuration and keys of an issuer.
@@ -138,6 +134,15 @@ impl OidcError {
     }
 }
 
+impl CachedIssuer {
+    /// Returns whether the last fetch has failed, and the next is running or not yet due. A running fetch alone is no outage, because
+    /// the holder of a withdrawn key can start one.
+    pub fn is_failing(&self, monotonic: DurationMs) -> bool {
+        let failure = self.failure.load_full();
+        failure.is_some_and(|failure| monotonic < failure.0 + RETRY_AFTER || self.next_fetch_at.try_lock().is_err())
+    }
+}
+
 impl Issuers {
     /// Returns the cache of an issuer, which starts empty.
     pub fn of(&self, issuer: &Issuer) -> Arc<CachedIssuer> {
@@ -168,6 +173,18 @@ impl Issuers {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_running_fetch_allows_stale_keys_only_after_a_failure() {
+        let cached = CachedIssuer::default();
+        let fetch = cached.next_fetch_at.try_lock().unwrap();
+        assert!(!cached.is_failing(RETRY_AFTER));
+        cached.failure.store(Some(Arc::new((DurationMs(0), OidcError::NoKeys))));
+        assert!(cached.is_failing(RETRY_AFTER));
+        drop(fetch);
+        assert!(cached.is_failing(DurationMs(1)));
+        assert!(!cached.is_failing(RETRY_AFTER));
+    }
 
     #[test]
     fn the_addresses_of_one_ipv6_network_share_a_burst() {

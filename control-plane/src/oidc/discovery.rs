@@ -24,9 +24,6 @@ const FRESH_FOR: DurationMs = DurationMs::secs(300);
 /// How long keys are used while their issuer is unreachable.
 const USABLE_FOR: DurationMs = DurationMs::secs(3600);
 
-/// How long usable keys are not fetched after a failure, so that few requests wait for an issuer that hangs.
-const RETRY_AFTER: DurationMs = DurationMs::secs(60);
-
 /// A token without a `kid` is tried with every key.
 const KEYS_MAX: usize = 32;
 
@@ -66,37 +63,42 @@ pub async fn current(context: &Context, issuer: &Issuer) -> Result<Arc<Discovery
     if let Some(discovery) = fresh(context, issuer) {
         return Ok(discovery);
     }
+    let fresh_since = context.env.monotonic().saturating_sub(FRESH_FOR);
     match younger_than(context, issuer, USABLE_FOR) {
-        Some(usable) if is_busy_or_failing(context, issuer) => Ok(usable),
-        Some(usable) => Ok(refetch(context, issuer).await.unwrap_or(usable)),
-        None => refetch(context, issuer).await,
+        Some(usable) if context.issuers.of(issuer).is_failing(context.env.monotonic()) => Ok(usable),
+        Some(usable) => Ok(fetched_after(context, issuer, fresh_since).await.unwrap_or(usable)),
+        None => fetched_after(context, issuer, fresh_since).await,
     }
 }
 
-/// Returns the result of a fetch that starts after this call. Concurrent callers share one.
-pub async fn refetch(context: &Context, issuer: &Issuer) -> Result<Arc<Discovery>, OidcError> {
+/// Returns the result of a fetch that has started after this monotonic time. Concurrent callers share one.
+pub async fn fetched_after(context: &Context, issuer: &Issuer, after: DurationMs) -> Result<Arc<Discovery>, OidcError> {
     let called_at = context.env.monotonic();
     let cached = context.issuers.of(issuer);
-    let mut fetches = cached.fetches.lock().await;
+    let mut next_at = cached.next_fetch_at.lock().await;
     if let Some(discovery) = cached.discovery.load_full()
-        && discovery.fetched_at > called_at
+        && discovery.fetched_at > after
     {
         return Ok(discovery);
     }
-    if let Some((failed_at, error)) = &fetches.failure
+    if let Some((failed_at, error)) = cached.failure.load_full().as_deref()
         && *failed_at > called_at
     {
         return Err(error.clone());
     }
-    tokio::time::sleep(fetches.next_at.saturating_sub(context.env.monotonic()).to_std()).await;
+    tokio::time::sleep(next_at.saturating_sub(context.env.monotonic()).to_std()).await;
     // Before the fetch, which a caller can cancel.
-    fetches.next_at = context.env.monotonic() + FETCH_INTERVAL;
+    *next_at = context.env.monotonic() + FETCH_INTERVAL;
     let result = Box::pin(discover(context, issuer)).await;
     match &result {
-        Ok(discovery) => cached.discovery.store(Some(discovery.clone())),
+        Ok(discovery) => {
+            cached.discovery.store(Some(discovery.clone()));
+            cached.failure.store(None);
+        }
         Err(error) => {
             tracing::warn!(issuer = issuer.url, %error, "failed to fetch the keys of an issuer");
-            fetches.failure = Some((context.env.monotonic(), error.clone()));
+            let failure = (context.env.monotonic(), error.clone());
+            cached.failure.store(Some(Arc::new(failure)));
         }
     }
     result
@@ -105,14 +107,6 @@ pub async fn refetch(context: &Context, issuer: &Issuer) -> Result<Arc<Discovery
 fn younger_than(context: &Context, issuer: &Issuer, age: DurationMs) -> Option<Arc<Discovery>> {
     let discovery = context.issuers.of(issuer).discovery.load_full()?;
     (context.env.monotonic() < discovery.fetched_at + age).then_some(discovery)
-}
-
-fn is_busy_or_failing(context: &Context, issuer: &Issuer) -> bool {
-    let cached = context.issuers.of(issuer);
-    let Ok(fetches) = cached.fetches.try_lock() else {
-        return true;
-    };
-    matches!(&fetches.failure, Some((at, _)) if context.env.monotonic() < *at + RETRY_AFTER)
 }
 
 /// Requires HTTPS. Only an issuer on this machine may direct the server to plain HTTP there.

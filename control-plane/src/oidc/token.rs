@@ -36,7 +36,7 @@ pub async fn verify(context: &Context, issuer: &Issuer, token: &str, audience: &
     let claims = match signed_claims(&known, token) {
         // The issuer may have rotated its keys.
         Err(OidcError::Signature) => {
-            let latest = discovery::refetch(context, issuer).await?;
+            let latest = discovery::fetched_after(context, issuer, context.env.monotonic()).await?;
             signed_claims(&latest, token)?
         }
         result => result?,

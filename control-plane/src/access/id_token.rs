@@ -3,8 +3,6 @@
 //! The signature is verified once per request. What depends on the state is checked for as long as the call stays open, so removing
 //! the provider or revoking the user ends it. The provider is not asked again: the token's expiry bounds how stale its groups are.
 
-use std::net::IpAddr;
-
 use gantry_auth::Principal;
 use gantry_kube_translate::accounts;
 use gantry_model::sign_in::Provider;
@@ -51,12 +49,8 @@ impl ForeignToken {
         IdToken::new(&state, provider, &claims).ok()
     }
 
-    /// Verifies the token, and fetches keys if necessary.
-    pub async fn verify(&self, context: &Context, source: IpAddr) -> Result<IdToken, ApiError> {
-        if let Some(token) = self.verify_cached(context) {
-            return Ok(token);
-        }
-        oidc::throttle(context, source)?;
+    /// Verifies the token, and fetches keys if necessary. Fetches have their own limit, so a flood locks out no valid token.
+    pub async fn verify(&self, context: &Context) -> Result<IdToken, ApiError> {
         let state = context.raft.state();
         let Some(provider) = self.provider(&state) else {
             return Err(refused(format!(

@@ -43,9 +43,9 @@ use axum::response::Response;
 use futures::FutureExt;
 use gantry_auth::resource::{NODES_PROXY, REPLICAS_EXEC, REPLICAS_PORT_FORWARD};
 use gantry_auth::{GROUP_MASTERS, Principal, verb};
+use gantry_model::ApiError;
 use gantry_model::audit::{AuditOutcome, AuditRecord};
 use gantry_model::object::Role;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_pki::Peer;
 use gantry_rpc::Caller;
 use gantry_rpc::limiter::{Repeatable, Share};
@@ -259,14 +259,13 @@ impl Layer {
         token: &ForeignToken,
         source: IpAddr,
     ) -> Result<(Credential, Identity), Status> {
-        let result = match token.verify(&self.context, source).await {
+        let result = match token.verify(&self.context).await {
             Ok(verified) => {
                 let credential = Credential::IdToken(Arc::new(verified));
                 let identity = self.authenticate(&credential).await;
                 identity.map(|identity| (credential, identity))
             }
-            Err(error) if error.code == ErrorCode::Denied => Err(unauthenticated(&error)),
-            Err(error) => Err(from_error(&error)),
+            Err(error) => Err(unauthenticated(&error)),
         };
         if let Err(status) = &result
             && oidc::throttle(&self.context, source).is_ok()

@@ -90,13 +90,13 @@ impl Backend for Api {
 
     fn forget<'a>(&'a self, secret: &'a str, extensions: &'a Extensions) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            let source = extensions
-                .get::<Caller>()
-                .map(|caller| caller.remote.ip().to_canonical().to_string());
-            let source = source.unwrap_or_default();
+            let Some(caller) = extensions.get::<Caller>() else {
+                return Err(Status::internal("the request has no caller"));
+            };
+            let source = caller.remote.ip().to_canonical();
             let ended = match (SessionToken::parse(secret), AccessSecret::parse(secret)) {
-                (Some(token), _) => token.end(&self.context, &source).await,
-                (None, Some(token)) => sign_in::sign_out(&self.context, &token, &source).await,
+                (Some(token), _) => token.end(&self.context, &source.to_string()).await,
+                (None, Some(token)) => sign_in::sign_out(&self.context, &token, source).await,
                 (None, None) => Ok(()),
             };
             ended.map_err(|error| from_error(&error))

@@ -332,3 +332,25 @@ async fn the_next_leader_continues_to_confirm_a_session() {
     fixture.provider.lock().failing_path = None;
     until(async || fixture.provider.lock().issued >= before + 2).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flood_stops_neither_an_id_token_nor_a_sign_out() {
+    let fixture = Fixture::start(1, NEVER_MS).await;
+    let ann = fixture.sign_in().await;
+    let anonymous = SignInClient::new(fixture.cluster.anonymous().channel());
+    let flood = async || {
+        let mut api = anonymous.clone();
+        let request = api::StartSignInRequest {
+            provider: String::new(),
+            redirect_uri: REDIRECT.to_string(),
+        };
+        while api.start_sign_in(request.clone()).await.is_ok() {}
+    };
+    fixture.provider.rotate_key();
+    flood().await;
+    fixture.with_id_token(&json!({})).who_am_i().await.unwrap();
+    flood().await;
+    let mut api = SignInClient::new(ann.channel());
+    api.sign_out(ann.request(api::Empty {})).await.unwrap();
+    assert_refused(ann.who_am_i().await, "revoked");
+}

@@ -1,13 +1,12 @@
 //! The `gantry.api.v1.Ci` service.
 
-use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use gantry_proto::api;
 use gantry_proto::api::ci_server::Ci;
-use gantry_rpc::Caller;
 use tonic::Request;
 
+use super::sign_in::source_of;
 use super::{RpcResult, respond};
 use crate::context::Context;
 use crate::operations::ci::{exchange, previews, rules};
@@ -33,11 +32,7 @@ impl Ci for CiService {
         &self,
         request: Request<api::ExchangeCiTokenRequest>,
     ) -> RpcResult<api::ExchangeCiTokenReply> {
-        let caller = request.extensions().get::<Caller>();
-        let source = caller.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |caller| {
-            caller.remote.ip().to_canonical()
-        });
-        respond(exchange::exchange(&self.0, request.get_ref(), source).await)
+        respond(exchange::exchange(&self.0, request.get_ref(), source_of(&request)).await)
     }
 
     async fn open_preview(&self, request: Request<api::OpenPreviewRequest>) -> RpcResult<api::OpenPreviewReply> {

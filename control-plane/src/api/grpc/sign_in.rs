@@ -8,12 +8,10 @@ use gantry_pki::AccessSecret;
 use gantry_proto::api::sign_in_server::SignIn;
 use gantry_proto::api::{self, Empty};
 use gantry_rpc::Caller;
-use gantry_rpc::status::from_error;
 use tonic::Request;
 
 use super::{RpcResult, respond};
 use crate::context::Context;
-use crate::oidc;
 use crate::operations::sign_in::{self, providers, sessions};
 
 /// The sign-in service of one server.
@@ -42,13 +40,8 @@ impl SignIn for SignInService {
         let Some(secret) = header.and_then(|value| AccessSecret::from_authorization(value.to_str().ok()?)) else {
             return respond(Err(ApiError::invalid("credential", "is not the token of a session")));
         };
-        let source = source_of(&request);
-        oidc::throttle(&self.0, source).map_err(|error| from_error(&error))?;
-        respond(
-            sign_in::sign_out(&self.0, &secret, &source.to_string())
-                .await
-                .map(|()| Empty {}),
-        )
+        let ended = sign_in::sign_out(&self.0, &secret, source_of(&request)).await;
+        respond(ended.map(|()| Empty {}))
     }
 
     async fn set_provider(&self, request: Request<api::SetProviderRequest>) -> RpcResult<api::SetProviderReply> {
@@ -79,7 +72,8 @@ impl SignIn for SignInService {
     }
 }
 
-fn source_of<T>(request: &Request<T>) -> IpAddr {
+/// Returns the address of the caller.
+pub(super) fn source_of<T>(request: &Request<T>) -> IpAddr {
     let caller = request.extensions().get::<Caller>();
     caller.map_or(Ipv4Addr::UNSPECIFIED.into(), |caller| caller.remote.ip().to_canonical())
 }

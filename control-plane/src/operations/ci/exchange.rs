@@ -8,9 +8,9 @@ use std::net::IpAddr;
 
 use gantry_auth::{Principal, resource, verb};
 use gantry_leader::admission::{Decision, unchanged};
-use gantry_model::ApiError;
 use gantry_model::audit::{AuditOutcome, AuditRecord};
 use gantry_model::ci::{CiRefusal, CiRule};
+use gantry_model::{ApiError, Timestamp};
 use gantry_proto::api::{ExchangeCiTokenReply, ExchangeCiTokenRequest};
 use gantry_state::{Op, State};
 use sha2::{Digest, Sha256};
@@ -32,7 +32,11 @@ pub async fn exchange(
     if oidc::unverified_claims(&request.id_token).is_none() {
         return Err(ApiError::invalid(OBJECT, "is not a JSON Web Token"));
     }
-    oidc::throttle(context, source)?;
+    if let Err(error) = oidc::throttle(context, source)
+        && !is_acceptable(context, request).await
+    {
+        return Err(error);
+    }
     let mut record = AuditRecord {
         at: context.env.now(),
         user: Principal::anonymous().name,
@@ -64,19 +68,12 @@ async fn open_session(
         Err(error) => return Err(refused(error)),
     };
     record.name = found.describe_job(&claims);
-    let issued_at = oidc::time_claim(&claims, "iat").ok_or_else(|| refused("it lacks the claim iat"))?;
     let decide = |state: &State| -> Result<(String, Decision), ApiError> {
         let mut rule = find_rule(state, &request.audience)?;
         if rule.issuer != found.issuer {
             return Err(refused("its rule has been replaced"));
         }
-        rule.check_claims(&claims).map_err(refused)?;
-        let restored_at = state.recovery().map(|recovery| recovery.at);
-        // A restore under a clock that was years ahead must not lock out all jobs until then.
-        let restored_at = restored_at.filter(|at| !at.is_ahead_of(context.env.now()));
-        rule.used
-            .insert(issued_at, digest(&request.id_token), restored_at)
-            .map_err(replayed)?;
+        spend(state, &mut rule, &request.id_token, &claims, context.env.now())?;
         let (secret, session) = sessions::new_session(context.env.as_ref(), rule.user(), Vec::new(), rule.session_ttl);
         let allowed = AuditRecord {
             user: rule.user(),
@@ -90,6 +87,28 @@ async fn open_session(
         Ok((secret.to_string(), transaction.into()))
     };
     context.commit_returning(decide).await
+}
+
+/// Returns whether the local state would accept the token. Addresses share their limits, and a flood must not stop deployments.
+async fn is_acceptable(context: &Context, request: &ExchangeCiTokenRequest) -> bool {
+    let state = context.raft.state();
+    let Ok(mut rule) = find_rule(&state, &request.audience) else {
+        return false;
+    };
+    let verified = oidc::verify(context, &rule.issuer, &request.id_token, &rule.audience).await;
+    verified.is_ok_and(|claims| spend(&state, &mut rule, &request.id_token, &claims, context.env.now()).is_ok())
+}
+
+/// Checks the claims of a verified token, and records it in the rule as used.
+fn spend(state: &State, rule: &mut CiRule, token: &str, claims: &oidc::Claims, now: Timestamp) -> Result<(), ApiError> {
+    rule.check_claims(claims).map_err(refused)?;
+    let issued_at = oidc::time_claim(claims, "iat").ok_or_else(|| refused("it lacks the claim iat"))?;
+    let restored_at = state.recovery().map(|recovery| recovery.at);
+    // A restore under a clock that was years ahead must not lock out all jobs until then.
+    let restored_at = restored_at.filter(|at| !at.is_ahead_of(now));
+    rule.used
+        .insert(issued_at, digest(token), restored_at)
+        .map_err(replayed)
 }
 
 fn find_rule(state: &State, audience: &str) -> Result<CiRule, ApiError> {

@@ -1,5 +1,7 @@
 //! Stores, certifies, lists and ends sessions.
 
+use std::net::IpAddr;
+
 use gantry_auth::{resource, verb};
 use gantry_env::Env;
 use gantry_leader::admission::{Decision, unchanged};
@@ -15,7 +17,7 @@ use gantry_state::{Key, Op, Precondition, SignInKey, State, Transaction};
 
 use crate::context::Context;
 use crate::context::current_call::Call;
-use crate::oidc::CLOCK_SKEW_MAX;
+use crate::oidc::{self, CLOCK_SKEW_MAX};
 
 /// Bounds the memory of sessions, and the leader's requests to providers.
 const SESSIONS_MAX: usize = 5000;
@@ -97,23 +99,30 @@ pub fn certify(context: &Context, csr_der: &[u8]) -> Result<EnrollReply, ApiErro
 }
 
 /// Ends the session that has this token, if there is one. `source` is the caller's address.
-pub async fn sign_out(context: &Context, secret: &AccessSecret, source: &str) -> Result<(), ApiError> {
+pub async fn sign_out(context: &Context, secret: &AccessSecret, source: IpAddr) -> Result<(), ApiError> {
+    // Any client gets this far, and causes a round of Raft. A flood must not keep a session open.
+    if session_of(&context.raft.state(), secret).is_none() {
+        oidc::throttle(context, source)?;
+    }
     let decide = |state: &State| -> Result<Decision, ApiError> {
         let mut ops = Vec::new();
-        if let Some(session) = state.session(secret.id())
-            && secret.matches_digest(&session.secret_sha256)
-        {
+        if let Some(session) = session_of(state, secret) {
             let record = AuditRecord {
                 user: session.user.clone(),
                 credential: session.id.to_string(),
                 method: "gantry.api.v1.SignIn/SignOut".to_string(),
-                ..audit_record(context, verb::DELETE, source)
+                ..audit_record(context, verb::DELETE, &source.to_string())
             };
             ops.extend([deletion(session), Op::Audit(Box::new(record.bounded()))]);
         }
         Ok(Transaction::new(context.env.now(), ops).into())
     };
     context.commit(decide).await.map(drop)
+}
+
+fn session_of<'a>(state: &'a State, secret: &AccessSecret) -> Option<&'a Session> {
+    let session = state.session(secret.id())?;
+    secret.matches_digest(&session.secret_sha256).then_some(session)
 }
 
 /// Serves `SignIn.ListSessions`.

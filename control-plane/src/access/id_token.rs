@@ -102,8 +102,11 @@ impl IdToken {
             let error = refused(format!("its lifetime of {lifetime} exceeds the limit of {limit}"));
             return Err(error.hint("use `gantry auth login`, or have an admin raise --max-id-token-ttl"));
         }
-        // A recovery may have lost a revocation.
-        let recovered_at = state.recovery().map(|recovery| recovery.at);
+        // A recovery may have lost a revocation. One under a clock that was years ahead must not refuse all tokens until then.
+        let recovered_at = state
+            .recovery()
+            .map(|recovery| recovery.at)
+            .filter(|at| !at.is_ahead_of(now));
         let revoked_at = provider.revoked_at.get(&self.profile.user).copied();
         if Some(self.issued_at) <= revoked_at.max(recovered_at) {
             return Err(refused(format!("was revoked for {}", self.profile.user)).hint("sign in again"));

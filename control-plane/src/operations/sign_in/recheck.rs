@@ -80,13 +80,21 @@ fn start_batches(
     let now = context.env.now();
     batches.retain(|_, batch| !batch.is_finished());
     for provider in state.providers() {
-        if state.sessions_at(&provider.name).any(|session| session.due_at() <= now) {
+        if state
+            .sessions_at(&provider.name)
+            .any(|session| is_due(session.due_at(), provider.recheck, now))
+        {
             batches
                 .entry(provider.name.clone())
                 .or_insert_with(|| task::spawn(run_batch(context.clone(), provider.clone())));
         }
     }
     state.sessions().map(Session::due_at).min()
+}
+
+/// A check that is further away than `recheck` was planned by a clock that was ahead, which has also prolonged the access.
+fn is_due(due_at: Timestamp, recheck: DurationMs, now: Timestamp) -> bool {
+    due_at <= now || due_at > now.after(recheck)
 }
 
 async fn run_batch(context: Arc<Context>, provider: Provider) {
@@ -115,7 +123,7 @@ fn claim(state: &State, provider: &Provider, now: Timestamp) -> (Vec<Session>, T
         return (Vec::new(), transaction);
     }
     let mut due: Vec<&Session> = state.sessions_at(&provider.name).collect();
-    due.retain(|session| session.due_at() <= now && !state.has_session_ended(session, now));
+    due.retain(|session| is_due(session.due_at(), provider.recheck, now) && !state.has_session_ended(session, now));
     due.sort_by_key(|session| session.due_at());
     let mut claimed: Vec<Session> = due.into_iter().take(BATCH_MAX).cloned().collect();
     for session in &mut claimed {
@@ -207,4 +215,17 @@ fn is_final(error: &OidcError) -> bool {
     matches!(error.code(), Some("invalid_grant" | "invalid_token" | "access_denied"))
         || matches!(error, OidcError::Mismatch(_) | OidcError::UnverifiedEmail)
         || matches!(error, OidcError::Status { status, .. } if *status == StatusCode::UNAUTHORIZED)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_step_back_of_the_clock_postpones_no_check() {
+        let due_at = Timestamp(3_600_000);
+        for (now_ms, expected) in [(0, true), (3_450_000, false), (3_600_000, true)] {
+            assert_eq!(is_due(due_at, DurationMs::secs(300), Timestamp(now_ms)), expected);
+        }
+    }
 }

@@ -70,17 +70,6 @@ impl Architecture {
         target_dir.join(target)
     }
 
-    /// Returns a command that runs a program of this architecture, emulated if necessary.
-    pub fn command(self, program: &Path) -> Command {
-        if self.is_native() {
-            return Command::new(program);
-        }
-        let mut command = Command::new(self.emulator());
-        let libraries = format!("/usr/{}-linux-gnu", self.gnu_name);
-        command.args(["-L", &libraries]).arg(program);
-        command
-    }
-
     fn compiler(self) -> String {
         format!("{}-linux-gnu-gcc", self.gnu_name)
     }

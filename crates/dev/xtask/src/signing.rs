@@ -1,13 +1,14 @@
-//! Signs releases with `minisign`, which alone reads the secret key and its password.
+//! Finds or creates the release key with `minisign`, which alone reads the secret key and its password.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 /// The key pair of a release.
 pub struct SigningKey {
-    secret: PathBuf,
+    /// The file that signs.
+    pub secret: PathBuf,
     /// The file that members pin.
-    pub public: PathBuf,
+    public: PathBuf,
 }
 
 impl SigningKey {
@@ -48,17 +49,6 @@ impl SigningKey {
             self.secret.display()
         );
         Ok(())
-    }
-
-    /// Writes the signature of a file, and checks it with the public key.
-    pub fn sign(&self, file: &Path, trusted_comment: &str, signature: &Path) -> Result<(), String> {
-        let command = || {
-            let mut command = Command::new("minisign");
-            command.arg("-m").arg(file).arg("-x").arg(signature);
-            command
-        };
-        minisign(command().args(["-S", "-t", trusted_comment, "-s"]).arg(&self.secret))?;
-        minisign(command().args(["-V", "-q", "-p"]).arg(&self.public))
     }
 }
 

@@ -213,6 +213,7 @@ mod tests {
             reference: format!("{}:1", repository.name),
             digest: digest(201).to_string(),
             updated_at: Timestamp(1),
+            pushed: false,
         };
         let mut ops = vec![index(201, [202]), index(202, [201]), Op::put(Object::Tag(tag))];
         ops.extend((0..100).map(|number| index(number, 0..100)));

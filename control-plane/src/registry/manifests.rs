@@ -334,7 +334,7 @@ impl Registry {
             match target {
                 ManifestTarget::Tag(tag) => {
                     let reference = format!("{}:{tag}", repository.name);
-                    catalog::point_tag(state, &reference, &info.digest, "a registry push", &mut transaction);
+                    catalog::push_tag(state, &reference, &info.digest, &mut transaction);
                 }
                 ManifestTarget::Digest(digest) => {
                     transaction.ops.push(put(RegistryObject::Manifest(RepositoryManifest {

@@ -449,6 +449,7 @@ mod tests {
             reference: format!("docker.io/library/{name}:1"),
             digest: digest(number).to_string(),
             updated_at: Timestamp(1),
+            pushed: false,
         })
     }
 

@@ -65,6 +65,7 @@ fn tag(reference: &str, number: u8) -> TagRecord {
         reference: reference.to_string(),
         digest: digest(number).to_string(),
         updated_at: Timestamp(1),
+        pushed: false,
     }
 }
 

@@ -111,15 +111,25 @@ pub fn is_on_ready_node(state: &State, image: &ImageRecord) -> bool {
 
 /// Adds the operations that point a normalized reference at `digest`, unless it already points there.
 pub fn point_tag(state: &State, reference: &str, digest: &str, actor: &str, transaction: &mut Transaction) {
+    set_tag(state, reference, digest, actor, false, transaction);
+}
+
+/// Like [`point_tag`], for a push to the cluster's registry.
+pub fn push_tag(state: &State, reference: &str, digest: &str, transaction: &mut Transaction) {
+    set_tag(state, reference, digest, "a registry push", true, transaction);
+}
+
+fn set_tag(state: &State, reference: &str, digest: &str, actor: &str, pushed: bool, transaction: &mut Transaction) {
     let message = match state.tag(reference) {
-        Some(tag) if tag.digest == digest => return,
-        Some(tag) => format!("moved from {} to {digest} by {actor}", tag.digest),
-        None => format!("set to {digest} by {actor}"),
+        Some(tag) if tag.digest == digest && (tag.pushed || !pushed) => return,
+        Some(tag) if tag.digest != digest => format!("moved from {} to {digest} by {actor}", tag.digest),
+        Some(_) | None => format!("set to {digest} by {actor}"),
     };
     let tag = TagRecord {
         reference: reference.to_string(),
         digest: digest.to_string(),
         updated_at: transaction.at,
+        pushed,
     };
     transaction
         .require

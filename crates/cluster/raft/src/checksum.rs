@@ -172,6 +172,7 @@ mod tests {
             reference: name.to_string(),
             digest: content.to_string(),
             updated_at: Timestamp(1),
+            pushed: false,
         }))
     }
 

@@ -457,6 +457,7 @@ pub(crate) fn tagged_image(reference: &str, digest: &str, at: Timestamp) -> [Op;
         reference: reference.to_string(),
         digest: digest.to_string(),
         updated_at: at,
+        pushed: false,
     };
     [Op::put(image), Op::put(Object::Tag(tag))]
 }

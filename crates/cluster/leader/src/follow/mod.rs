@@ -145,7 +145,7 @@ impl<'a> Group<'a> {
     /// Returns the candidate among the cluster's tags, given the [`Self::cluster_name`].
     ///
     /// # Errors
-    /// Fails if the namespace cannot use the tag, or follows a range in a shared repository.
+    /// Fails if the namespace cannot use the tag, follows a range in a shared repository, or the new image was not pushed.
     pub fn find_in_cluster(&self, name: &ImageReference) -> Result<Candidate, ApiError> {
         let namespace = &self.first().namespace;
         let repository = name.name();
@@ -159,7 +159,7 @@ impl<'a> Group<'a> {
                     "push to {NAMESPACE_IMAGE_PREFIX}{namespace}/, or follow one tag"
                 )));
             }
-            let stored = self.state.tags_of(&repository);
+            let stored = self.state.tags_of(&repository).filter(|stored| stored.pushed);
             let tags: Vec<String> = stored
                 .map(|stored| split_tag(&stored.reference).1.to_string())
                 .collect();
@@ -174,10 +174,20 @@ impl<'a> Group<'a> {
                 "is not in the cluster, or not shared with the namespace",
             )
         };
-        Ok(Candidate {
+        let candidate = Candidate {
             image,
             digest: digest.ok_or_else(missing)?,
-        })
+        };
+        // A build precedes the apply that brings its configuration, and a pull of any namespace can create a shared tag.
+        let is_new = self
+            .members
+            .iter()
+            .any(|member| !runs(member, &candidate) && !member.skips(&candidate.digest));
+        if is_new && !self.state.tag(&tag).is_some_and(|stored| stored.pushed) {
+            let error = ApiError::conflict(format!("image {tag}"), "was built, pulled or tagged, but not pushed");
+            return Err(error.hint("if you expect that image, apply the service or push it to the cluster's registry"));
+        }
+        Ok(candidate)
     }
 
     /// Returns why no update can start now, whatever its image.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use gantry_env::Env;
 use gantry_leader::admission::{self, policy, releases};
-use gantry_leader::catalog::point_tag;
+use gantry_leader::catalog::{point_tag, push_tag};
 use gantry_leader::follow::{Candidate, Group, monitored_revision};
 use gantry_model::object::{ImageRecord, ReplicaCounts, RolloutState};
 use gantry_model::spec::{Application, Dependency, DependencyCondition, RestartCondition, ServiceSpec};
@@ -205,7 +205,7 @@ fn a_range_in_the_cluster_is_followed_only_in_a_repository_of_the_namespace() {
     let mut cluster = deploy(&application(&[("web", following(json!({"versions": "*"})))]));
     let mut pushes = Transaction::new(cluster.env.now(), Vec::new());
     for tag in ["gantry.local/shop/app:2", "gantry.local/blog/app:2", NEWER] {
-        point_tag(&cluster.state, tag, &digest("2"), "a test", &mut pushes);
+        push_tag(&cluster.state, tag, &digest("2"), &mut pushes);
     }
     cluster.commit(&pushes);
     let find = |image: &str| group(&cluster).find_in_cluster(&image.parse().unwrap());
@@ -284,4 +284,21 @@ fn an_apply_after_a_rollback_leaves_another_group_its_update() {
     cluster.apply(&project);
     assert_runs(&cluster, "web", "1");
     assert_runs(&cluster, "worker", "2");
+}
+
+#[test]
+fn a_tag_of_the_cluster_is_followed_after_a_push_but_not_after_a_build_or_a_pull() {
+    let mut cluster = deploy(&pair());
+    let find = |cluster: &Cluster| group(cluster).find_in_cluster(&IMAGE.parse().unwrap());
+    assert_eq!(find(&cluster).unwrap().digest, digest("1"));
+    for (actor, digit) in [("a build", "2"), ("service blog/web", "3")] {
+        let mut moved = Transaction::new(cluster.env.now(), Vec::new());
+        point_tag(&cluster.state, IMAGE, &digest(digit), actor, &mut moved);
+        cluster.commit(&moved);
+        assert!(find(&cluster).unwrap_err().reason.contains("not pushed"));
+        let mut push = Transaction::new(cluster.env.now(), Vec::new());
+        push_tag(&cluster.state, IMAGE, &digest(digit), &mut push);
+        cluster.commit(&push);
+        assert_eq!(find(&cluster).unwrap().digest, digest(digit));
+    }
 }

@@ -63,6 +63,7 @@ impl Cluster {
             reference: IMAGE.to_string(),
             digest,
             updated_at: now,
+            pushed: false,
         };
         let cluster = ClusterRecord {
             name: "test".to_string(),

@@ -80,6 +80,7 @@ impl Cluster {
             reference: IMAGE.to_string(),
             digest: digest.to_string(),
             updated_at: Timestamp(1),
+            pushed: false,
         };
         self.commit(&Transaction::new(
             Timestamp(1),

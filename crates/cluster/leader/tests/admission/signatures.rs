@@ -37,6 +37,7 @@ fn add_tag(cluster: &mut Cluster, reference: &str) {
         reference: reference.to_string(),
         digest: digest("2"),
         updated_at: Timestamp(1),
+        pushed: false,
     };
     cluster.commit(&Transaction::new(
         Timestamp(1),

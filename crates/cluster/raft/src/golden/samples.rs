@@ -533,6 +533,7 @@ pub fn objects() -> Vec<Object> {
             reference: "docker.io/library/app:1".to_string(),
             digest: DIGEST.to_string(),
             updated_at: AT,
+            pushed: true,
         }),
         Object::Token(record::<TokenRecord>(json!({
             "id": TokenId(1), "role": Role::Agent, "secret_sha256": "00", "created_at": AT, "expires_at": AT,

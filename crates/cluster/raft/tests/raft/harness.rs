@@ -254,6 +254,7 @@ pub fn put(number: u64) -> Transaction {
         reference: tag(number),
         digest: format!("sha256:{number:064}"),
         updated_at: Timestamp(number),
+        pushed: false,
     };
     let event = NewEvent::new(ObjectRef::new(ObjectKind::Image, tag(number)), EventKind::Tagged, "");
     Transaction::new(

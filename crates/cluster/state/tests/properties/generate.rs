@@ -281,6 +281,7 @@ fn tag() -> impl Strategy<Value = Object> {
             reference: format!("image:{id}"),
             digest: digest(image),
             updated_at: Timestamp(image),
+            pushed: false,
         })
     })
 }

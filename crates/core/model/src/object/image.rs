@@ -119,6 +119,9 @@ pub struct TagRecord {
     pub digest: String,
     /// When the tag was last set.
     pub updated_at: Timestamp,
+    /// Whether the cluster's registry has received this digest under the tag. Services follow only such a tag.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub pushed: bool,
 }
 
 /// An image in one node's store.

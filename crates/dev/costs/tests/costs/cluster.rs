@@ -301,6 +301,7 @@ fn bootstrap_ops(now: Timestamp) -> Vec<Op> {
         reference: IMAGE.to_string(),
         digest,
         updated_at: now,
+        pushed: false,
     };
     let cluster = ClusterRecord {
         name: "costs".to_string(),

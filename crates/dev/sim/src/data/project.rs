@@ -114,6 +114,7 @@ pub(crate) fn initial_objects(now: Timestamp) -> Vec<Op> {
         reference: IMAGE.to_string(),
         digest,
         updated_at: now,
+        pushed: false,
     };
     let cluster = ClusterRecord {
         name: "sim".to_string(),

@@ -26,6 +26,7 @@ fn store_private_data(cluster: &mut Cluster, namespace: &str) {
         reference: format!("gantry.local/{namespace}/web:v1"),
         digest,
         updated_at: cluster.now(),
+        pushed: false,
     };
     let volume = format!("{namespace}_data");
     let node = cluster.state().nodes().next().expect("a node").id;

@@ -128,6 +128,7 @@ impl Cluster {
                 reference: format!("docker.io/library/app:{tag}"),
                 digest,
                 updated_at: START,
+                pushed: false,
             };
             self.commit(&Transaction::new(
                 START,

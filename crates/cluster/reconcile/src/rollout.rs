@@ -522,7 +522,10 @@ fn handle_failure(builder: &mut PlanBuilder<'_>, mut rollout: Rollout, config: &
     let should_roll_back =
         config.failure_action == FailureAction::Rollback && rollout.kind == RolloutKind::Update && from != rollout.to;
     let former = state.revision_of(builder.service.id, from).filter(|_| should_roll_back);
+    let followed = builder.service.metadata.follow.as_deref();
+    let is_kept = followed.is_some_and(|status| status.kept_revision == Some(rollout.to));
     match former.map(|former| rollback_to(state, builder.service, former, now)) {
+        Some(_) if is_kept => message.push_str("; not rolled back, because the new image may have migrated data"),
         Some(Ok(back)) => return roll_back(builder, back, message),
         Some(Err(error)) => message = format!("{message}; cannot roll back to revision {from}: {}", error.reason),
         None => {}

@@ -291,8 +291,11 @@ impl<'a> Group<'a> {
             );
             update_service(&mut builder, member, spec, UpdateCause::Follow)?;
         }
+        let may_migrate = self.may_migrate();
         for service in builder.ops.iter_mut().filter_map(Op::service_mut) {
-            service.metadata.follow.get_or_insert_default().monitored_revision = Some(service.revision);
+            let status = service.metadata.follow.get_or_insert_default();
+            status.monitored_revision = Some(service.revision);
+            status.kept_revision = may_migrate.then_some(service.revision);
         }
         volumes::check_conflicts(&builder)?;
         let mut decision = builder.finish();

@@ -11,6 +11,11 @@ use super::{AUTHOR, Group, current_status, private_tag};
 use crate::admission::{Decision, TransactionBuilder, releases};
 
 impl Group<'_> {
+    /// Returns whether an update may change data, so that the earlier image no longer works.
+    pub(super) fn may_migrate(&self) -> bool {
+        self.settings.keeps_failed || self.members.iter().any(|member| migrates(self.state, member))
+    }
+
     /// Returns the write that ends the latest update. It is empty while there is none, or its outcome is open.
     ///
     /// # Errors
@@ -28,7 +33,7 @@ impl Group<'_> {
                 return Ok(builder.finish());
             }
         }
-        let has_migrated = self.settings.keeps_failed || self.members.iter().any(|member| migrates(state, member));
+        let has_migrated = self.may_migrate();
         let mut restored = None;
         for member in monitored {
             let mut service = member.clone();

@@ -173,6 +173,10 @@ fn nothing_is_rolled_back_after_a_migration_or_updated_without_it() {
     end_rollout(&mut cluster, "web", "failed");
     assert_runs(&cluster, "web", "2");
     assert_runs(&cluster, "migrate", "2");
+    assert_eq!(
+        cluster.service("web").metadata.follow.as_ref().unwrap().kept_revision,
+        Some(2)
+    );
     assert!(cluster.service("web").skips(&digest("2")));
     assert_refused(&mut deploy(&with_migration(spec())), "2", "without migrate");
 }

@@ -236,6 +236,21 @@ fn a_failed_rollout_pauses_and_the_rest_keeps_serving() {
 }
 
 #[test]
+fn followed_update_that_may_have_migrated_pauses_instead_of_rolling_back() {
+    let (mut world, id) = broken_update(FailureAction::Rollback, UpdateOrder::StartFirst, 0);
+    world.edit_service(id, |service| {
+        service.metadata.follow.get_or_insert_default().kept_revision = Some(2);
+    });
+    world.rounds(60);
+    let rollout = world.rollout(id);
+    assert_eq!(
+        (rollout.kind, rollout.state),
+        (RolloutKind::Update, RolloutState::Paused)
+    );
+    assert!(rollout.message.contains("migrated data"), "{}", rollout.message);
+}
+
+#[test]
 fn failed_rollout_rolls_back_to_previous_revision() {
     for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
         let (mut world, id) = broken_update(FailureAction::Rollback, order, 0);

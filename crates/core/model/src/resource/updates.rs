@@ -12,6 +12,8 @@ const PATTERN_BYTES_MAX: usize = 128 << 10;
 pub struct FollowStatus {
     /// The revision of the latest update, until it has succeeded or failed.
     pub monitored_revision: Option<u32>,
+    /// The revision of the latest update, if it may have migrated data. Only a user rolls it back.
+    pub kept_revision: Option<u32>,
     /// The latest digests that have failed or were rolled back, oldest first.
     pub skipped: Vec<String>,
 }

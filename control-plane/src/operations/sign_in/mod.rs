@@ -4,6 +4,7 @@ mod flow;
 pub mod providers;
 mod recheck;
 pub mod sessions;
+mod shares;
 
 pub use flow::{finish, options, start};
 pub use recheck::recheck_sessions;

@@ -15,6 +15,7 @@ use gantry_proto::Convert;
 use gantry_proto::api::{EnrollReply, ListSessionsReply, RevokeSessionsReply, SessionSummary};
 use gantry_state::{Key, Op, Precondition, SignInKey, State, Transaction};
 
+use super::shares;
 use crate::context::Context;
 use crate::context::current_call::Call;
 use crate::oidc::{self, CLOCK_SKEW_MAX};
@@ -37,6 +38,7 @@ pub fn new_session(env: &dyn Env, user: String, groups: Vec<String>, ttl: Durati
         secret_sha256: secret.sha256(),
         user,
         groups,
+        charged_to: None,
         created_at: now,
         expires_at: now.after(ttl),
         recovered_at: None,
@@ -49,15 +51,17 @@ pub fn new_session(env: &dyn Env, user: String, groups: Vec<String>, ttl: Durati
 pub fn store(state: &State, mut session: Session) -> Result<Transaction, ApiError> {
     let mut own: Vec<&Session> = state.sessions().filter(|other| other.user == session.user).collect();
     own.sort_by_key(|other| other.created_at);
-    let mut ops: Vec<Op> = own
-        .into_iter()
-        .rev()
-        .skip(USER_SESSIONS_MAX - 1)
-        .map(deletion)
-        .collect();
+    let oldest = own.into_iter().rev().skip(USER_SESSIONS_MAX - 1);
+    let replaced: Vec<TokenId> = oldest.map(|other| other.id).collect();
+    let mut ops: Vec<Op> = replaced.iter().map(|id| Op::Delete(key(*id))).collect();
     if ops.is_empty() && state.sessions().count() >= SESSIONS_MAX {
         let error = ApiError::exhausted("cluster", format!("already has {SESSIONS_MAX} sessions"));
         return Err(error.hint("an admin can end some with `gantry sso revoke`"));
+    }
+    if session.grant.is_some() {
+        let remaining = state.sessions().filter(|other| !replaced.contains(&other.id));
+        let charged = remaining.filter_map(|other| other.charged_to.as_ref());
+        session.charged_to = shares::charge(&shares::scopes(state, &session), charged)?;
     }
     session.recovered_at = state.recovery().map(|recovery| recovery.at);
     let absent = Precondition::Absent(key(session.id));

@@ -70,6 +70,9 @@ pub struct Session {
     pub user: String,
     /// The groups, with their prefix.
     pub groups: Vec<String>,
+    /// The namespace to whose limit it counts; `None` for a CI job, or a user with a cluster-wide binding.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub charged_to: Option<Name>,
     /// Creation time.
     pub created_at: Timestamp,
     /// When it ends at the latest.

@@ -168,6 +168,7 @@ fn a_session_from_before_the_recovery_gives_no_access() {
             created_at: Timestamp(0),
             expires_at: Timestamp(9),
             recovered_at,
+            charged_to: None,
             grant: None,
         };
         cluster.commit(&Transaction::new(Timestamp(2), vec![Op::put(session.clone())]));

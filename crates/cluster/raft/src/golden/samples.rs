@@ -569,7 +569,7 @@ fn sign_in() -> [Object; 4] {
     let session = |id: u64, token: Value| {
         json!({ "Session": {
             "id": TokenId(id), "secret_sha256": "5f1c", "user": "corp:ann", "groups": ["corp:dev"], "created_at": AT,
-            "expires_at": AT, "recovered_at": AT,
+            "expires_at": AT, "recovered_at": AT, "charged_to": "shop",
             "grant": { "provider": "corp", "subject": "1", "token": token, "confirmed_until": AT, "check_at": AT, "failure": "timed out" },
         }})
     };

@@ -287,6 +287,15 @@ async fn no_credential_outlives_a_revocation() {
     for (client, reason) in clients.iter().zip(["revoked", "has ended", "revoked"]) {
         assert_refused(client.who_am_i().await, reason);
     }
+
+    let mut admin = SignInClient::new(fixture.cluster.admin().channel());
+    let name = fixture.settings().name;
+    admin
+        .remove_provider(api::RemoveProviderRequest { name })
+        .await
+        .unwrap();
+    admin.set_provider(fixture.settings()).await.unwrap();
+    assert_refused(clients[2].who_am_i().await, "was revoked for");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use gantry_leader::admission::{Decision, unchanged};
-use gantry_model::sign_in::{ID_TOKEN_TTL_MAX, Issuer, Provider, RESERVED_PREFIXES};
+use gantry_model::sign_in::{ID_TOKEN_TTL_MAX, Issuer, Provider, RESERVED_PREFIXES, RemovedProvider};
 use gantry_model::{ApiError, Bytes64, DurationMs, Name};
 use gantry_proto::api::{ListProvidersReply, ProviderSummary, SetProviderReply, SetProviderRequest};
 use gantry_state::{Key, Op, SignInKey, State, Transaction};
@@ -60,6 +60,10 @@ pub async fn set(context: &Context, request: &SetProviderRequest) -> Result<SetP
             None => {}
         }
         let mut ops: Vec<Op> = state.sessions_at(&provider.name).map(sessions::deletion).collect();
+        if let Some(removed) = state.removed_providers().find(|removed| removed.name == provider.name) {
+            provider.revoked_at.extend(removed.revoked_at.clone());
+            ops.push(forget(removed));
+        }
         ops.push(Op::put(provider));
         Ok(Transaction::new(context.env.now(), ops)
             .requiring(unchanged(state, key))
@@ -98,9 +102,29 @@ pub async fn remove(context: &Context, name: &str) -> Result<(), ApiError> {
         };
         let mut ops: Vec<Op> = state.sessions_at(&provider.name).map(sessions::deletion).collect();
         ops.push(Op::Delete(key(name)));
-        Ok(Transaction::new(context.env.now(), ops).into())
+        let now = context.env.now();
+        let has_expired =
+            |removed: &RemovedProvider| removed.revoked_at.values().all(|at| now.since(*at) > ID_TOKEN_TTL_MAX);
+        ops.extend(
+            state
+                .removed_providers()
+                .filter(|removed| has_expired(removed))
+                .map(forget),
+        );
+        let removed = RemovedProvider {
+            name: provider.name.clone(),
+            revoked_at: provider.revoked_at.clone(),
+        };
+        if !has_expired(&removed) {
+            ops.push(Op::put(removed));
+        }
+        Ok(Transaction::new(now, ops).requiring(unchanged(state, key(name))).into())
     };
     context.commit(decide).await.map(drop)
+}
+
+fn forget(removed: &RemovedProvider) -> Op {
+    Op::Delete(Key::SignIn(SignInKey::RemovedProvider(removed.name.to_string())))
 }
 
 /// Returns the key of a provider.

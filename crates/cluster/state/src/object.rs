@@ -12,7 +12,7 @@ use gantry_model::object::{
     UsageEstimate, VolumeRecord,
 };
 use gantry_model::resource::{Kind, Resource, ResourceKey};
-use gantry_model::sign_in::{Provider, Session};
+use gantry_model::sign_in::{Provider, RemovedProvider, Session};
 use gantry_model::volume_move::VolumeMove;
 use gantry_model::{DataId, Digest, MoveId, NodeId, ReplicaId, ServiceId, TokenId};
 use serde::{Deserialize, Serialize};
@@ -127,6 +127,12 @@ impl From<ImageRecord> for Object {
     }
 }
 
+impl From<RemovedProvider> for Object {
+    fn from(removed: RemovedProvider) -> Self {
+        Self::SignIn(Box::new(SignInObject::RemovedProvider(removed)))
+    }
+}
+
 impl From<Provider> for Object {
     fn from(provider: Provider) -> Self {
         Self::SignIn(Box::new(SignInObject::Provider(provider)))
@@ -150,6 +156,8 @@ impl From<Session> for Object {
 pub enum SignInObject {
     /// A provider.
     Provider(Provider),
+    /// What remains of a provider.
+    RemovedProvider(RemovedProvider),
     /// A rule for CI jobs.
     CiRule(CiRule),
     /// A session.
@@ -223,6 +231,8 @@ pub enum Key {
 pub enum SignInKey {
     /// A provider, by name.
     Provider(String),
+    /// What remains of a provider, by name.
+    RemovedProvider(String),
     /// A rule for CI jobs, by name.
     CiRule(String),
     /// A session.
@@ -384,6 +394,7 @@ impl Object {
             Self::Token(token) => Key::Token(token.id),
             Self::SignIn(object) => Key::SignIn(match object.as_ref() {
                 SignInObject::Provider(provider) => SignInKey::Provider(provider.name.to_string()),
+                SignInObject::RemovedProvider(removed) => SignInKey::RemovedProvider(removed.name.to_string()),
                 SignInObject::CiRule(rule) => SignInKey::CiRule(rule.name.to_string()),
                 SignInObject::Session(session) => SignInKey::Session(session.id),
             }),
@@ -471,6 +482,7 @@ impl fmt::Display for Key {
             Self::Tag(reference) => write!(formatter, "tag {reference}"),
             Self::Token(id) => write!(formatter, "token {id}"),
             Self::SignIn(SignInKey::Provider(name)) => write!(formatter, "provider {name}"),
+            Self::SignIn(SignInKey::RemovedProvider(name)) => write!(formatter, "removed provider {name}"),
             Self::SignIn(SignInKey::CiRule(name)) => write!(formatter, "CI rule {name}"),
             Self::SignIn(SignInKey::Session(id)) => write!(formatter, "session {id}"),
             Self::Channel(name) => write!(formatter, "notification channel {name}"),

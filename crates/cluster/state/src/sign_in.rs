@@ -1,7 +1,7 @@
 //! State queries for providers and sessions.
 
 use gantry_model::ci::CiRule;
-use gantry_model::sign_in::{Provider, Session};
+use gantry_model::sign_in::{Provider, RemovedProvider, Session};
 use gantry_model::{Name, Timestamp, TokenId};
 
 use crate::{Key, SignInKey, SignInObject, State};
@@ -21,6 +21,17 @@ impl State {
                     return None;
                 };
                 Some(provider)
+            })
+    }
+
+    /// The removed providers that had revocations, by name.
+    pub fn removed_providers(&self) -> impl Iterator<Item = &RemovedProvider> {
+        self.sign_in_objects(SignInKey::RemovedProvider(String::new()))
+            .map_while(|object| {
+                let SignInObject::RemovedProvider(removed) = object else {
+                    return None;
+                };
+                Some(removed)
             })
     }
 

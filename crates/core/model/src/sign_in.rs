@@ -58,6 +58,16 @@ pub struct Provider {
     pub revoked_at: BTreeMap<String, Timestamp>,
 }
 
+/// The revocations of a removed provider, which the next one of that name inherits.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RemovedProvider {
+    /// The provider's name.
+    pub name: Name,
+    /// See [`Provider::revoked_at`].
+    pub revoked_at: BTreeMap<String, Timestamp>,
+}
+
 /// The access of a caller who is no stored user. Its token and its certificates are valid only while it is active.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -555,7 +555,7 @@ pub fn objects() -> Vec<Object> {
     objects
 }
 
-fn sign_in() -> [Object; 4] {
+fn sign_in() -> [Object; 5] {
     let rule = json!({ "CiRule": {
         "name": "pulls", "platform": "github", "issuer": { "url": "https://ci.example.com" }, "audience": "shop", "session_ttl": 900_000,
         "conditions": [{ "claim": "repository_id", "value": "42" }], "used": { "latest": [[AT, 7]], "recorded_since": AT },
@@ -576,6 +576,7 @@ fn sign_in() -> [Object; 4] {
     let objects = [
         provider,
         rule,
+        json!({ "RemovedProvider": { "name": "old", "revoked_at": { "old:bob": AT } } }),
         session(1, json!({ "refresh": "cHc=" })),
         session(2, json!({ "access": "cHc=" })),
     ];

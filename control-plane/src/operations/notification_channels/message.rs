@@ -105,6 +105,7 @@ fn headline(alert: &Alert) -> String {
         AlertKind::BackupFailed => "backup failed",
         AlertKind::BackupOverdue => "backup overdue",
         AlertKind::ImageUpdated => "new image",
+        AlertKind::ImageUpdateBlocked => "image update blocked",
     };
     let prefix = if alert.resolved_at.is_some() { "Resolved: " } else { "" };
     format!("{prefix}{}: {label}", alert.object)

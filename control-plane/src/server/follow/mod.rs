@@ -12,12 +12,15 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use gantry_leader::admission::Decision;
 use gantry_leader::follow::{Group, monitored_revision};
+use gantry_model::event::EventKind;
+use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::Service;
 use gantry_model::spec::FOLLOW_INTERVAL;
 use gantry_model::{ApiError, DurationMs, Name, ServiceId};
 use gantry_raft::Update;
-use gantry_state::{Change, Key, Object, State, Transaction};
+use gantry_state::{Change, Key, NewEvent, Object, Op, State, Transaction};
 use tokio::sync::Semaphore;
 
 use self::check::{Check, Source};
@@ -37,6 +40,9 @@ const REQUESTS_MAX: usize = 8;
 /// The wait after a check that has failed or was held. It doubles with each further failure, up to the service's interval.
 const RETRY_FIRST: DurationMs = DurationMs::secs(2);
 
+/// How long checks fail before that is reported. It leaves a pipeline time to sign what it has pushed.
+const REPORT_AFTER: DurationMs = DurationMs::secs(900);
+
 /// Updates the services that follow their images, until the term ends.
 pub async fn follow_images(context: Arc<Context>, term: Arc<TermHandle>) {
     let context: &Context = &context;
@@ -47,6 +53,7 @@ pub async fn follow_images(context: Arc<Context>, term: Arc<TermHandle>) {
     let requests = Semaphore::new(REQUESTS_MAX);
     let mut checks = FuturesUnordered::new();
     let mut conclusions = FuturesUnordered::new();
+    let mut reports = FuturesUnordered::new();
     let mut tick = ticks(TICK);
     loop {
         tokio::select! {
@@ -55,7 +62,12 @@ pub async fn follow_images(context: Arc<Context>, term: Arc<TermHandle>) {
                 Some(Update::Reset { state }) => schedule.resync(&state),
                 None => return,
             },
-            Some((check, result)) = checks.next() => schedule.finish(context, &term, &check, &result),
+            Some((check, result)) = checks.next() => {
+                if let Some(text) = schedule.finish(context, &term, &check, &result) {
+                    reports.push(report_blocked(context, check.service, text));
+                }
+            }
+            Some(()) = reports.next() => {}
             Some(()) = conclusions.next() => {}
             _ = tick.tick(), if !schedule.entries.is_empty() => {
                 for check in schedule.start_due(context, &term) {
@@ -85,7 +97,20 @@ struct Entry {
     /// On the monotonic clock. It is absent during a check, unless something has changed meanwhile.
     due_at: Option<DurationMs>,
     failures: u32,
+    /// When the consecutive failures are to be reported, on the monotonic clock. It is absent once they have been.
+    report_at: Option<DurationMs>,
     source: Source,
+}
+
+impl Entry {
+    /// Counts a failed check, and returns whether to report it.
+    fn count_failure(&mut self, now: DurationMs) -> bool {
+        if self.failures == 0 {
+            self.report_at = Some(now + REPORT_AFTER);
+        }
+        self.failures = self.failures.saturating_add(1);
+        self.report_at.take_if(|at| *at <= now).is_some()
+    }
 }
 
 impl Schedule {
@@ -157,10 +182,17 @@ impl Schedule {
         started
     }
 
-    /// Publishes the result of a check, and schedules the next one.
-    fn finish(&mut self, context: &Context, term: &TermHandle, check: &Check, result: &Result<String, ApiError>) {
+    /// Publishes the result of a check, and schedules the next one. Returns the failure to report, if it has lasted.
+    fn finish(
+        &mut self,
+        context: &Context,
+        term: &TermHandle,
+        check: &Check,
+        result: &Result<String, ApiError>,
+    ) -> Option<String> {
         self.running.remove(&check.namespace);
         let text = result.clone().unwrap_or_else(|error| format!("not updated: {error}"));
+        let mut is_blocked = false;
         for member in &check.members {
             let Some(entry) = self.entries.get_mut(member) else {
                 continue;
@@ -170,12 +202,27 @@ impl Schedule {
                 entry.failures = 0;
             } else {
                 wait = wait.min(DurationMs(RETRY_FIRST.0 << entry.failures.min(16)));
-                entry.failures = entry.failures.saturating_add(1);
+                is_blocked |= entry.count_failure(context.env.monotonic());
             }
             entry.due_at.get_or_insert(context.env.monotonic() + wait);
             entry.source.clone_from(&check.source);
             term.record_image_check(*member, context.env.now(), &text);
         }
+        is_blocked.then_some(text)
+    }
+}
+
+/// Records the event from which a notification is sent.
+async fn report_blocked(context: &Context, id: ServiceId, text: String) {
+    let decide = |state: &State| -> Result<Decision, ApiError> {
+        let message = truncate(&text, MESSAGE_BYTES_MAX).to_string();
+        let event = state
+            .service(id)
+            .map(|service| NewEvent::new(service.reference(), EventKind::ImageUpdateBlocked, message));
+        Ok(Transaction::new(context.env.now(), event.into_iter().map(Op::Record).collect()).into())
+    };
+    if let Err(error) = context.commit(decide).await {
+        tracing::warn!(%error, "failed to report a blocked update");
     }
 }
 
@@ -208,6 +255,21 @@ async fn conclude_updates(context: &Context, term: &TermHandle, mut services: BT
                 context.env.now(),
                 &format!("failed to complete or roll back the update: {error}"),
             );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lasting_failures_are_reported_once_until_a_check_succeeds() {
+        let mut entry = Entry::default();
+        for start in [0, 5000] {
+            let reported = [0, 899, 900, 2000].map(|seconds| entry.count_failure(DurationMs::secs(start + seconds)));
+            assert_eq!(reported, [false, false, true, false]);
+            entry.failures = 0;
         }
     }
 }

@@ -101,6 +101,7 @@ pub fn alert_of(state: &State, event: &Event) -> Option<Alert> {
     let (kind, reason) = match event.kind {
         EventKind::JobFailed => (AlertKind::JobFailed, format!("the job failed: {}", event.message)),
         EventKind::ImageUpdated => (AlertKind::ImageUpdated, event.message.clone()),
+        EventKind::ImageUpdateBlocked => (AlertKind::ImageUpdateBlocked, event.message.clone()),
         EventKind::RolloutPaused | EventKind::RollbackStarted if event.actor.is_empty() => {
             (AlertKind::RolloutFailed, event.message.clone())
         }

@@ -228,7 +228,7 @@ fn raise(alerts: &mut Vec<Alert>, alert: Alert) {
             stored.resolved_at = None;
             stored.since = alert.since;
         }
-        Some(stored) if alert.kind == AlertKind::ImageUpdated => *stored = alert,
+        Some(stored) if alert.kind.is_notice() => *stored = alert,
         None if !is_explained => alerts.push(alert),
         Some(_) | None => {}
     }

@@ -80,6 +80,7 @@ pub enum EventKind {
     Pulled,
     PullFailed,
     ImageUpdated,
+    ImageUpdateBlocked,
     CreationRefused,
     RolloutStarted,
     RolloutBlocked,

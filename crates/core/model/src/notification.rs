@@ -143,6 +143,16 @@ pub enum AlertKind {
     BackupOverdue,
     /// A service that follows its image is being updated. It is no problem, so it is sent once and never resolved.
     ImageUpdated,
+    /// The checks or updates of a service that follows its image keep failing.
+    ImageUpdateBlocked,
+}
+
+impl AlertKind {
+    /// Returns whether it is sent once and never resolved.
+    #[must_use]
+    pub const fn is_notice(self) -> bool {
+        matches!(self, Self::ImageUpdated | Self::ImageUpdateBlocked)
+    }
 }
 
 impl Alert {
@@ -163,8 +173,8 @@ impl Alert {
 
     /// Returns whether it is a problem that lasts.
     #[must_use]
-    pub fn is_firing(&self) -> bool {
-        self.resolved_at.is_none() && self.kind != AlertKind::ImageUpdated
+    pub const fn is_firing(&self) -> bool {
+        self.resolved_at.is_none() && !self.kind.is_notice()
     }
 
     /// Returns whether its beginning or its end is in no message yet.

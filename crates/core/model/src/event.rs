@@ -163,6 +163,7 @@ impl EventKind {
             | Self::Duplicate
             | Self::Restarted
             | Self::CreationRefused
+            | Self::ImageUpdateBlocked
             | Self::ProbeFailed
             | Self::ProbeWarning
             | Self::PostStartFailed

@@ -4,8 +4,10 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use gantry_tests::{Cluster, ClusterSpec, CommandOutput, FileSystem, Kubernetes, Process, busybox_rootfs, until};
-use serde_json::json;
+use gantry_tests::{
+    Cluster, ClusterSpec, CommandOutput, DockerCli, FileSystem, Kubernetes, Process, busybox_rootfs, until,
+};
+use serde_json::{Value, json};
 
 const BUILT_IN: &str = "10.77.0.1:7600";
 
@@ -101,16 +103,21 @@ impl<'a> Signer<'a> {
     /// Imports an image with a digest of its own.
     fn import(&self, image: &str) {
         let rootfs = self.rootfs.to_string_lossy();
-        let label = format!("LABEL name={image}");
+        let variable = format!("ENV IMAGE={image}");
         let _ = self
             .cluster
-            .gantry(&["image", "import", &rootfs, image, "--change", &label])
+            .gantry(&["image", "import", &rootfs, image, "--change", &variable])
             .ok();
     }
 
     /// Returns the command that deploys an image as `web`.
     fn deployment(&self, image: &str) -> &'static str {
+        self.deployment_with(image, &json!({}))
+    }
+
+    fn deployment_with(&self, image: &str, extension: &Value) -> &'static str {
         let web = json!({
+            "x-gantry": extension,
             "image": image, "command": ["sleep", "1000"], "stop_grace_period": "0s",
             "deploy": { "update_config": { "monitor": "100ms" } },
         });
@@ -119,6 +126,27 @@ impl<'a> Signer<'a> {
             &json!({ "name": "shop", "services": { "web": web } }).to_string(),
         );
         "apply -f DIR/compose.yaml --wait --timeout 60s"
+    }
+
+    /// Pushes a version of `app` as `app:stable`.
+    fn promote(&self, registry: &str, version: u8) {
+        let line = format!(
+            "env NO_PROXY=* skopeo --insecure-policy copy --preserve-digests --src-tls-verify=false --dest-tls-verify=false \
+             --authfile {}/config.json docker://{registry}/app:{version} docker://{registry}/app:stable",
+            self.dir
+        );
+        let _ = self.cluster.lab.exec("h1", &line.split(' ').collect::<Vec<_>>()).ok();
+    }
+
+    fn until_prints(&self, line: &str, words: &str) {
+        until(words, || {
+            let output = self.gantry(line);
+            if output.out.contains(words) {
+                Ok(())
+            } else {
+                Err(format!("{output:?}"))
+            }
+        });
     }
 
     fn serve_registry(&self, host: &str) -> Process {
@@ -309,5 +337,93 @@ fn verified_images_outlast_a_registry_outage_a_failover_and_a_power_cut() {
     signer.refuses(
         signer.deployment(&image("app:4")),
         "no signature; the search is incomplete",
+    );
+}
+
+#[test]
+fn a_push_starts_an_update_that_waits_for_its_signature() {
+    let cluster = Cluster::start(SMALL);
+    let Some(signer) = Signer::new(&cluster) else { return };
+    signer.import("app:1");
+    signer.import("app:2");
+    let stable = format!("{BUILT_IN}/app:stable");
+    signer.promote(BUILT_IN, 1);
+    signer.sign(2, &stable);
+    signer.run("image policy set release --key DIR/release.pub");
+    // The interval outlasts the test, so only the push can cause the next check.
+    signer.run(signer.deployment_with(&stable, &json!({ "follow": { "interval": "1h" } })));
+    signer.until_prints("explain web", ": up to date");
+
+    signer.promote(BUILT_IN, 2);
+    signer.until_prints("explain web", "violates signature rule release");
+    assert!(signer.run("exec web env").contains("IMAGE=app:1"));
+    signer.sign(3, &stable);
+    signer.until_prints("exec web env", "IMAGE=app:2");
+}
+
+#[test]
+fn the_docker_cli_runs_only_signed_images() {
+    let cluster = Cluster::start(SMALL);
+    let Some(signer) = Signer::new(&cluster) else { return };
+    let Some(docker) = DockerCli::new(&cluster.lab, "h2", "/run/gantry/docker.sock") else {
+        return;
+    };
+    signer.import("app:signed");
+    signer.import("app:unsigned");
+    signer.sign(3, &format!("{BUILT_IN}/app:signed"));
+    signer.run("image policy set release --key DIR/release.pub");
+    cluster.process("agent", "h2").kill();
+    cluster.start_agent_with("h2", &["--docker-socket"]);
+    until("the signed image runs", || {
+        let output = docker.run(&["run", "--rm", "app:signed", "true"]);
+        if output.code == 0 { Ok(()) } else { Err(output.err) }
+    });
+    for script in [
+        "docker run --rm app:unsigned true",
+        "docker create $(docker images --quiet app:unsigned) true",
+        "docker tag app:unsigned copy:1 && docker run --rm copy:1 true",
+    ] {
+        assert_refused(&docker.shell(script), "no signature");
+    }
+}
+
+#[test]
+fn a_followed_tag_is_released_once_across_a_failover_and_a_power_cut() {
+    let hosts = ["h1", "h2", "h3", "h4"];
+    let cluster = Cluster::start_on_disks(ClusterSpec { servers: 3, ..SMALL }, FileSystem::Ext4);
+    let Some(signer) = Signer::new(&cluster) else { return };
+    signer.run(&format!("cluster update --allow-address {EXTERNAL}"));
+    let registries = hosts.map(|host| signer.serve_registry(host));
+    for version in 1..=3 {
+        let image = format!("{EXTERNAL}/app:{version}");
+        signer.import(&image);
+        signer.run(&format!("image push --plain-http --uncompressed {image}"));
+        signer.run(&format!("image rm {image}"));
+        signer.sign(2, &image);
+    }
+    signer.run("image policy set release --key DIR/release.pub");
+    signer.promote(EXTERNAL, 1);
+    let follow = json!({ "follow": { "interval": "10s" } });
+    signer.run(signer.deployment_with(&format!("{EXTERNAL}/app:stable"), &follow));
+
+    cluster.process("server", &cluster.leader()).kill();
+    signer.promote(EXTERNAL, 2);
+    signer.until_prints("exec web env", "/app:2");
+    signer.until_prints("explain web", ": up to date");
+
+    registries.into_iter().for_each(Process::kill);
+    cluster.lab.cut_power(&hosts);
+    for host in hosts {
+        cluster.power_on(host);
+    }
+    signer.until_prints("exec web env", "/app:2");
+    let _restarted = hosts.map(|host| signer.serve_registry(host));
+    signer.promote(EXTERNAL, 3);
+    signer.until_prints("exec web env", "/app:3");
+    let events = signer.run("events");
+    assert_eq!(
+        events.matches(&format!("updating to {EXTERNAL}")).count(),
+        2,
+        "{events}"
     );
 }

@@ -17,13 +17,18 @@ fn start(agents: usize) -> Cluster {
     cluster
 }
 
-/// Applies a manifest in namespace `name`, whose services run `busybox:v1` and stop immediately. Returns the output.
-fn apply(cluster: &Cluster, name: &str, services: &str, extra_args: &[&str]) -> gantry_tests::CommandOutput {
+/// Writes a manifest for namespace `name`, whose services run `busybox:v1` and stop immediately. Returns its path.
+fn write_manifest(cluster: &Cluster, name: &str, services: &str) -> String {
     let text = format!(
         "name: {name}\nx-base: &base {{image: 'busybox:v1', command: [sleep, '100000'], stop_grace_period: 0s, \
          deploy: {{update_config: {{monitor: 200ms}}}}}}\n{services}"
     );
-    let path = cluster.manifest(&format!("{name}.yaml"), &text);
+    cluster.manifest(&format!("{name}.yaml"), &text)
+}
+
+/// Applies such a manifest, and returns the output.
+fn apply(cluster: &Cluster, name: &str, services: &str, extra_args: &[&str]) -> gantry_tests::CommandOutput {
+    let path = write_manifest(cluster, name, services);
     cluster.gantry(&[&["apply", "-f", &path][..], extra_args].concat())
 }
 
@@ -67,6 +72,9 @@ fn a_canary_waits_for_its_promotion() {
         "the output should name the pending promotion: {followed:?}"
     );
     let _ = followed.ok();
+    let path = write_manifest(cluster, "canary", &services("two"));
+    let up = cluster.gantry(&["compose", "-f", &path, "up", "--wait"]);
+    assert!(up.code == 0 && up.err.contains("service promote canary/web"), "{up:?}");
     assert_eq!(revisions(cluster, "web"), Ok(vec![1, 1, 2]));
     let list = cluster.gantry(&["service", "ls"]).ok();
     assert!(list.contains("to 2, awaiting promotion"), "{list}");

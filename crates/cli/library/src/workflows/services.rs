@@ -119,7 +119,7 @@ pub fn report_change(reply: &ServiceReply, done: &str) -> Result<Service, Failur
 }
 
 /// Returns whether the rollout is waiting for manual promotion.
-fn awaits_promotion(service: &Service, rollout: &Rollout) -> bool {
+pub fn awaits_promotion(service: &Service, rollout: &Rollout) -> bool {
     let update = rollout.kind == RolloutKind::Update;
     let held = service.spec.update.strategy().hold(rollout.stage) == Some(None);
     rollout.is_running() && update && held && rollout.stage_reached_at.is_some()

@@ -19,7 +19,8 @@ use super::view::View;
 use crate::failure::{self, Failure, Outcome};
 use crate::output;
 use crate::output::progress::{Mode, StatusLines};
-use crate::workflows::report::{Failed, Incident};
+use crate::workflows::report::{Failed, Incident, with_context};
+use crate::workflows::services::awaits_promotion;
 
 /// The exit of a container that was not asked to stop.
 #[derive(Debug)]
@@ -265,6 +266,22 @@ impl Tracker {
             }
         }
     }
+
+    /// Prints the next commands for each of these services whose rollout waits for the user.
+    fn note_promotions(&self, all: &BTreeMap<Name, Progress>) {
+        if matches!(self.mode, Mode::Quiet | Mode::Rawjson) {
+            return;
+        }
+        for seen in all.keys().filter_map(|name| self.view.services.get(name)) {
+            let rollout = seen.service.rollout.as_deref();
+            if rollout.is_some_and(|rollout| awaits_promotion(&seen.service, rollout)) {
+                let service = format!("{}/{}", self.namespace, seen.service.name);
+                output::note(&with_context(&format!(
+                    "service {service} awaits promotion: run `gantry service promote {service}` or `gantry service abort {service}`"
+                )));
+            }
+        }
+    }
 }
 
 /// How a wait shows its progress.
@@ -307,6 +324,10 @@ impl<'a> Wait<'a> {
         match engine::run(&mut self, timeout).await? {
             End::Reached => {
                 self.tracker.warn(&self.progress);
+                // A wait for convergence shows the leader's summary, which has the command.
+                if matches!(self.goal, Goal::Started | Goal::Ready) {
+                    self.tracker.note_promotions(&self.progress);
+                }
                 Ok(())
             }
             End::Failed => Err(self.report(None).await),

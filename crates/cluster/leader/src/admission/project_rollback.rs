@@ -386,11 +386,6 @@ fn restore_data(
     let used: BTreeSet<DataId> = specs.values().flat_map(ServiceSpec::data_versions).collect();
     let records = target.data.iter().filter(|record| used.contains(&record.id));
     let names: BTreeMap<DataId, &Name> = records.map(|record| (record.id, &record.name)).collect();
-    let rules = specs.values().flat_map(|spec| &spec.ingress);
-    let issued = rules
-        .filter_map(|rule| rule.tls.as_ref())
-        .filter(|tls| tls.acme.is_some());
-    let issued: BTreeSet<Name> = issued.map(|tls| tls.secret.source.clone()).collect();
 
     let mut resolved = BTreeMap::new();
     for ((kind, name), record) in releases::versions(target) {
@@ -398,7 +393,7 @@ fn restore_data(
             .data
             .iter()
             .any(|other| other.kind == kind && other.name == *name && used.contains(&other.id));
-        if is_used && !(kind == DataKind::Secret && issued.contains(name)) {
+        if is_used {
             resolved.insert(
                 (kind, name),
                 restore_version(builder, target, record, restores_secrets)?,

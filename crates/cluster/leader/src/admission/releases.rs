@@ -382,9 +382,15 @@ pub(super) fn lines(from: &ServiceSpec, to: &ServiceSpec) -> Vec<ChangeDetail> {
     }
 }
 
-/// Returns the newest version of each config and secret of a release.
+/// Returns the newest version of each config and secret of a release. Certificates that the cluster renews are no part of it.
 pub(super) fn versions(release: &Release) -> BTreeMap<(DataKind, &Name), &DataRecord> {
+    let rules = release.specs().flat_map(|(_, spec)| &spec.ingress);
+    let issued = rules
+        .filter_map(|rule| rule.tls.as_ref())
+        .filter(|tls| tls.acme.is_some());
+    let issued: BTreeSet<&Name> = issued.map(|tls| &tls.secret.source).collect();
     let mut records: Vec<&DataRecord> = release.data.iter().collect();
+    records.retain(|record| record.kind != DataKind::Secret || !issued.contains(&record.name));
     records.sort_by_key(|record| record.version);
     let by_name = records.into_iter().map(|record| ((record.kind, &record.name), record));
     by_name.collect()

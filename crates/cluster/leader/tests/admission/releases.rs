@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use gantry_env::Env;
 use gantry_leader::admission::project_rollback::{self, ProjectRollback};
 use gantry_leader::admission::{self, DeleteScope, releases};
+use gantry_leader::tasks::certificate;
 use gantry_leader::tasks::pulls::Pull;
 use gantry_model::object::{ImageRecord, NodeFacts, RELEASES_KEPT, RolloutKind, Slot, Suspension, TagRecord};
 use gantry_model::spec::{
@@ -17,7 +18,7 @@ use gantry_state::{Key, Object, Op, Transaction};
 use serde_json::{from_value, json};
 
 use super::objects::with_volumes;
-use super::{Cluster, IMAGE, application, name, spec, token_user};
+use super::{Cluster, IMAGE, application, name, spec, token_user, with_acme};
 
 fn digest(digit: &str) -> String {
     format!("sha256:{}", digit.repeat(64))
@@ -447,4 +448,36 @@ fn published_port_follows_a_rename_and_its_rollback() {
     cluster.finish_deletions();
     cluster.restore(&request()).expect("the port is passed back");
     assert_eq!(ports(&cluster), [Some(8080), None]);
+}
+
+#[test]
+fn an_issued_certificate_is_no_change_of_a_release_and_survives_a_rollback() {
+    let mut cluster = Cluster::new();
+    for version in ["1", "2", "3"] {
+        let mut web = versioned(version);
+        web.ingress = with_acme("shop.test").ingress;
+        cluster.release(&application(&[("web", web)]));
+        let tomorrow = cluster.env.now().after(gantry_model::DurationMs::secs(86_400));
+        let [due] = certificate::due(&cluster.state, tomorrow).try_into().expect("one host");
+        let issued = certificate::store_issued(&cluster.state, &cluster.env, &due, version.into(), Timestamp(1));
+        cluster.commit(&issued.expect("it fits").transaction);
+    }
+    let stored: Vec<_> = cluster.state.releases(&name("shop")).collect();
+    for pair in stored.windows(2) {
+        let changes = releases::differences(&cluster.state, Some(pair[0]), pair[1]);
+        assert_eq!(changes.count(), 1, "only the service has changed");
+    }
+    // Release 2 had an older certificate, and release 1 had none.
+    for version in ["2", "1"] {
+        let with_secrets = ProjectRollback {
+            restores_secrets: true,
+            ..request()
+        };
+        cluster.restore(&with_secrets).expect("the release exists");
+        assert_eq!(cluster.version_of("web").as_deref(), Some(version));
+        let web = cluster.service("web");
+        let tls = web.spec.ingress[0].tls.as_ref().expect("it uses TLS");
+        let served = tls.secret.id.and_then(|id| cluster.state.data(id));
+        assert_eq!(served.expect("it has a certificate").bundle(), b"3");
+    }
 }

@@ -15,7 +15,7 @@ use futures::future::join_all;
 use gantry_client::Client;
 use gantry_model::Name;
 use gantry_model::object::ServiceStatus;
-use gantry_proto::api::{ExplainRequest, ListReleasesRequest};
+use gantry_proto::api::{ExplainRequest, ListReleasesReply, ListReleasesRequest};
 
 use self::cause::Cause;
 use self::project::Project;
@@ -113,7 +113,7 @@ impl Incident {
         join_all(described.map(|cause| self.add_details(client, cause))).await;
         Report {
             namespace: self.namespace.clone(),
-            offers_rollback: self.offers_rollback && self.has_previous_release(client).await,
+            offers_rollback: self.offers_rollback && self.has_better_release(client, &causes).await,
             causes,
             context,
         }
@@ -125,12 +125,13 @@ impl Incident {
     }
 
     /// Asks the server, because the number of a release is not enough: a rollback skips the releases that equal the current one.
-    async fn has_previous_release(&self, client: &Client) -> bool {
+    async fn has_better_release(&self, client: &Client, causes: &[Cause]) -> bool {
         let request = ListReleasesRequest {
             namespace: self.namespace.clone(),
         };
         let history = client.cluster().list_releases(&request).await;
-        history.is_ok_and(|history| history.previous > 0)
+        let failed = causes.iter().flat_map(|cause| &cause.services);
+        history.is_ok_and(|history| may_rollback_help(&history, failed.map(Name::as_str)))
     }
 
     /// Returns what still serves, and the services that neither do that nor are explained by `causes`.
@@ -251,10 +252,42 @@ impl Report {
     }
 }
 
+/// Returns whether there is a release to roll back to, in which one of these services has not failed too.
+fn may_rollback_help<'a>(history: &ListReleasesReply, mut failed: impl Iterator<Item = &'a str>) -> bool {
+    let previous = history
+        .releases
+        .iter()
+        .find(|release| release.number == history.previous);
+    previous.is_some_and(|release| failed.any(|name| release.failed_services.iter().all(|other| other != name)))
+}
+
 fn list(mut items: impl Iterator<Item = String>) -> String {
     let named = items.by_ref().take(NAMES_MAX).collect::<Vec<_>>().join(", ");
     match items.count() {
         0 => named,
         more => format!("{named} and {more} more"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gantry_proto::api::Release;
+
+    use super::*;
+
+    #[test]
+    fn no_rollback_is_suggested_to_a_release_with_the_same_failure() {
+        for (previous, failed, expected) in [(1, "web", false), (1, "db", true), (0, "db", false)] {
+            let first = Release {
+                number: 1,
+                failed_services: vec!["web".to_string()],
+                ..Release::default()
+            };
+            let history = ListReleasesReply {
+                releases: vec![first],
+                previous,
+            };
+            assert_eq!(may_rollback_help(&history, std::iter::once(failed)), expected);
+        }
     }
 }

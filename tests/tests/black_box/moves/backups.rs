@@ -174,14 +174,19 @@ fn a_backup_under_writes_is_restored_by_restic_and_in_place() {
     assert!(site.listed()["backup"]["succeeded_at"].is_u64());
     site.check_with_restic(&kept);
 
-    let restored = cluster
-        .gantry(&["volume", "restore", "shop_data", "--snapshot", &kept[..8]])
-        .ok();
+    let restored = cluster.gantry(&["volume", "restore", "shop_data", "--snapshot", &kept[..8]]);
+    let notes = restored.err.clone();
+    let restored = restored.ok();
     assert_eq!(
         site.run("cat /data/version; md5sum /data/large"),
         format!("one\n{digest}")
     );
     let old = restored.split_whitespace().last().expect("the name of the old copy");
+    let id = old.split('.').nth(1).expect("the ID of the old copy");
+    assert!(
+        notes.contains(&format!("volume adopt shop/shop_data --copy {id}`")),
+        "{notes}"
+    );
     until("the replaced data is an old copy", || {
         let names = cluster.gantry_on("h2", &["volume", "ls", "--deleted", "-q"]).ok();
         names

@@ -18,6 +18,7 @@ use crate::complete;
 use crate::failure::Outcome;
 use crate::output::{self, Table, age};
 use crate::workflows::names;
+use crate::workflows::report::with_context;
 use crate::workflows::volumes::short_id;
 
 // A volume of a service.
@@ -203,11 +204,20 @@ fn print(global: &Global, reply: &VolumeMoveReply, origin: &str) -> Outcome {
         let copies: Vec<String> = what.names.iter().map(|name| format!("moved.{id}.{name}")).collect();
         let condition = if what.is_in_place() { "" } else { ", if it returns," };
         format!(
-            "{what}: restored on node {target} from {origin}\nnode {source}{condition} keeps any replaced data for at least 24 hours as {}\n",
+            "{what}: restored on node {target} from {origin}\nnode {source}{condition} keeps any replaced data for 24 hours, unless its disk is nearly full, as {}\n",
             copies.join(", ")
         )
     };
-    global.print(&id.to_string(), &json!(current), text)
+    global.print(&id.to_string(), &json!(current), text)?;
+    // After a failover, the replaced data is unreachable or lost.
+    if has_moved(current.phase) && what.is_in_place() {
+        let namespace = &current.namespace;
+        for name in &what.names {
+            let undo = format!("to undo this, run `gantry volume adopt {namespace}/{name} --copy {id}`");
+            output::note(&with_context(&undo));
+        }
+    }
+    Ok(())
 }
 
 /// `taken 3m ago (2026-11-23T10:45:16.123Z)`.

@@ -282,7 +282,11 @@ fn one_repository_restores_the_volume_of_a_lost_node_and_the_cluster() {
     let unfenced = cluster.gantry(&["volume", "restore", "shop_data"]);
     assert!(unfenced.code != 0 && unfenced.err.contains("--force"), "{unfenced:?}");
     let restore = cluster.until_remedy("explain db", "which is down", "volume restore");
-    let _ = cluster.run_line(&restore).ok();
+    let forced = cluster.run_line(&restore);
+    assert!(
+        forced.code == 0 && !forced.err.contains("waiting for node h2"),
+        "{forced:?}"
+    );
     cluster.until_explain_lacks("db", "which is down");
     assert_eq!(site.run("md5sum /data/large"), digest);
     assert_eq!(site.listed()["node"], "h3");

@@ -274,7 +274,7 @@ fn the_outcome_of_a_url_names_only_rules_that_the_caller_may_read() {
         (
             "sam",
             "GET http://shop.test/api;v=1/users",
-            "no rule",
+            "not routed",
             "no rule that you may read matches",
         ),
         (
@@ -296,9 +296,14 @@ fn the_outcome_of_a_url_names_only_rules_that_the_caller_may_read() {
             "no listener",
             "port 8080 for this host",
         ),
-        ("sam", "GET http://shop.test:8080/", "no rule", "you may read matches"),
+        (
+            "sam",
+            "GET http://shop.test:8080/",
+            "not routed",
+            "you may read matches",
+        ),
         ("sam", "GET http://shop.test:8080/ bank/edge", "forwarded", "to web:80"),
-        ("sam", "GET http://shop.test/", "no rule", "you may read matches"),
+        ("sam", "GET http://shop.test/", "not routed", "you may read matches"),
         ("bea", "GET http://shop.test/", "failing", "api:80 has no ready replica"),
         (
             "bea",

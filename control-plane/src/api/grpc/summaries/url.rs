@@ -478,12 +478,12 @@ impl<'a> Search<'a> {
 
     fn without_rule(&self, readable: &Namespaces) -> Status<'static> {
         if readable.is_partial() {
-            return Status::new(Failed, "no rule", "no rule that you may read matches");
+            return Status::new(Failed, "not routed", "no rule that you may read matches");
         }
         if self.entrance.is_default || self.entrance.listener.is_some() {
             return Status::new(
                 Failed,
-                "no rule",
+                "not routed",
                 "no rule matches, so the ingress responds with 404 or closes the connection",
             );
         }

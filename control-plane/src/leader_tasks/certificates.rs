@@ -20,6 +20,7 @@ use instant_acme::{
 };
 
 use super::acme_client::AcmeClient;
+use super::acme_problem;
 use super::dns_challenge::{Change, DnsProvider};
 use crate::context::Context;
 use crate::context::term::TermHandle;
@@ -124,6 +125,9 @@ impl AcmeOrder<'_> {
         let mut order = order.map_err(|error| self.failed("create an order", &error))?;
         self.solve_challenge(&mut order, provider, record).await?;
         let status = order.poll_ready(&RetryPolicy::default()).await;
+        if let Err(instant_acme::Error::Api(problem)) = &status {
+            return Err(self.error(&acme_problem::describe(problem, provider.is_some())));
+        }
         match status.map_err(|error| self.failed("validate the host", &error))? {
             OrderStatus::Ready | OrderStatus::Valid | OrderStatus::Processing => Ok(order),
             OrderStatus::Pending | OrderStatus::Invalid => Err(self.error(&self.validation_error(&mut order).await)),
@@ -285,7 +289,7 @@ impl AcmeOrder<'_> {
                 .iter()
                 .filter_map(|challenge| challenge.error.as_ref());
             if let Some(error) = errors.next() {
-                return format!("ACME validation failed: {error}");
+                return acme_problem::describe(error, self.due.acme.dns.is_some());
             }
         }
         "the CA rejected the challenge response".to_string()

@@ -2,6 +2,7 @@
 //! state that they share with the sessions is in `context::term`, whose `TermHandle::spawn` ends them with the term.
 
 mod acme_client;
+mod acme_problem;
 mod addresses;
 mod announcement;
 mod certificates;

@@ -161,7 +161,10 @@ fn retry_delay(failures: u32) -> DurationMs {
 #[must_use]
 pub fn describe(status: &CertificateStatus, now: Timestamp) -> Option<String> {
     match (status.retry_at, &status.dns_record) {
-        (Some(at), _) => Some(format!("{}; retrying in {}", status.reason, at.since(now))),
+        (Some(at), _) => {
+            let delay = DurationMs::secs(at.since(now).0.div_ceil(1000));
+            Some(format!("{}; retrying in {delay}", status.reason))
+        }
         (None, Some(record)) => Some(format!(
             "ordering a certificate: waiting for the TXT record {}",
             record.name

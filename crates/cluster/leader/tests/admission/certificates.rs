@@ -24,6 +24,11 @@ fn a_ca_stores_no_more_than_an_editor_could() {
     let failure = certificate::record_failure(&cluster.state, &cluster.env, &due, &"a".repeat(100_000));
     cluster.commit(&failure.expect("the service exists").transaction);
     assert!(cluster.service("web").certificates.reason.len() <= gantry_model::limits::MESSAGE_BYTES_MAX);
+    let described = certificate::describe(
+        &cluster.service("web").certificates,
+        cluster.env.now().after(DurationMs(23_163)),
+    );
+    assert!(described.expect("it has failed").ends_with("; retrying in 37s"));
 
     certificate::check_room(&cluster.state, &cluster.env, &due).expect("the namespace is empty");
     cluster.commit(&issue_expired(&cluster, 4 << 10).expect("it fits").transaction);

@@ -2,7 +2,7 @@
 
 use instant_acme::Problem;
 
-/// Describes a failed validation. `uses_dns` tells the DNS-01 challenge from HTTP-01.
+/// Describes a failed validation. `uses_dns` distinguishes the DNS-01 challenge from HTTP-01.
 pub(super) fn describe(problem: &Problem, uses_dns: bool) -> String {
     let urn = problem.r#type.as_deref().unwrap_or_default();
     let remedy = match (urn.trim_start_matches("urn:ietf:params:acme:error:"), uses_dns) {
@@ -38,13 +38,13 @@ mod tests {
             ("caa", "forbidden", false, "forbidden; allow this CA"),
             ("serverInternal", "busy", false, "busy (urn:"),
         ] {
-            let problem = Problem {
+            let error = Problem {
                 r#type: Some(format!("urn:ietf:params:acme:error:{kind}")),
                 detail: Some(detail.to_string()),
                 status: None,
                 subproblems: Vec::new(),
             };
-            let text = describe(&problem, uses_dns);
+            let text = describe(&error, uses_dns);
             assert!(text.contains(expected), "{text}");
         }
     }

@@ -161,7 +161,7 @@ impl Check {
     }
 }
 
-/// Checks that Docker Hub has the running image, if nothing else says that the image is from there.
+/// Checks that Docker Hub has the running image, if nothing else shows that the image is from there.
 async fn confirm_origin(context: &Context, state: &State, group: &Group<'_>, pull: &Pull) -> Result<(), ApiError> {
     let Some(reference) = group.implied_origin() else {
         return Ok(());

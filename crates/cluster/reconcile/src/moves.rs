@@ -79,10 +79,11 @@ pub fn describe(state: &State, record: &VolumeMove) -> String {
         }
         MovePhase::Stopping | MovePhase::Done => None,
         MovePhase::Finalizing | MovePhase::Activating | MovePhase::Retiring | MovePhase::Recovering => {
-            let nodes = [record.transfer.target, record.transfer.source];
-            nodes
-                .iter()
-                .filter_map(|id| state.node(*id))
+            // A failover continues without its source.
+            let needs_source = !record.transfer.is_failover() || record.phase == MovePhase::Recovering;
+            std::iter::once(record.transfer.target)
+                .chain(needs_source.then_some(record.transfer.source))
+                .filter_map(|id| state.node(id))
                 .find_map(|node| match node.status {
                     NodeStatus::Down => Some(format!("waiting for node {}, which is down", node.name)),
                     NodeStatus::Ready => node.move_report(record.id())?.error.clone(),

@@ -89,21 +89,10 @@ pub async fn follow(client: &Client, mut reply: VolumeMoveReply) -> Result<Volum
             };
             return Err(ApiError::conflict(current.transfer.to_string(), reason));
         }
-        status.show(&[progress_line(&reply, &current)]);
+        status.show(std::slice::from_ref(&reply.description));
         tokio::time::sleep(POLL_INTERVAL).await;
         reply = client.volume_move(current.id()).await?;
     }
-}
-
-/// Returns the server's description, without a source that is down if the move continues without it.
-fn progress_line(reply: &VolumeMoveReply, current: &VolumeMove) -> String {
-    let skips_source = current.transfer.is_failover() && current.phase != MovePhase::Recovering;
-    let wait = format!(": waiting for node {}, which is down", reply.source);
-    let line = reply.description.as_str();
-    line.strip_suffix(wait.as_str())
-        .filter(|_| skips_source)
-        .unwrap_or(line)
-        .to_string()
 }
 
 /// Returns whether the target has the volumes.

@@ -224,7 +224,7 @@ fn the_pipeline_of_gitlab_deploys_a_push_and_a_preview_twice() {
         let _ = shell(&cluster, &job, &scripts(&pipeline)[script]).ok();
     };
     run(AUDIENCE, PIPELINE, 0);
-    let _ = cluster.until_ready("shop/web", 1);
+    until_prints(&cluster, "ps", |replicas| replicas.contains("shop/web.1"));
     let audience = format!("{AUDIENCE}-previews");
     for round in 0..2 {
         let claims = format!("{PIPELINE}&pipeline_source=merge_request_event&pipeline_id={round}");

@@ -1,5 +1,6 @@
 //! `gantry sso`: manages OpenID Connect providers, and the sessions of those who have signed in.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
@@ -155,12 +156,21 @@ async fn add(global: &Global, client: &Client, args: &AddArgs) -> Outcome {
     if let Some(root) = Config::from(global).roots()?.first()
         && let Ok(server) = client.reachable_server().await
     {
+        let server = address_for_users(&server);
         output::note(&format!(
             "They sign in with `gantry auth login {server} --ca-digest {root}`."
         ));
     }
     let json = json!({ "name": name, "warnings": reply.warnings });
     Ok(output::object(global.output, name, &json, String::new)?)
+}
+
+/// Replaces a loopback address, which the context on a server has, with a placeholder.
+fn address_for_users(server: &str) -> String {
+    match server.parse::<SocketAddr>() {
+        Ok(address) if address.ip().is_loopback() => format!("SERVER:{}", address.port()),
+        Ok(_) | Err(_) => server.to_string(),
+    }
 }
 
 /// Parses `GROUP=ROLE[:NAMESPACE]`. The name of a group can contain `=`, as in LDAP.
@@ -234,4 +244,15 @@ fn list_sessions(global: &Global, sessions: &[SessionSummary]) -> Outcome {
     }
     output::list(global.output, &table, "No sessions.")?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn users_are_not_sent_to_a_loopback_address() {
+        assert_eq!(address_for_users("127.0.0.1:7600"), "SERVER:7600");
+        assert_eq!(address_for_users("10.0.0.1:7600"), "10.0.0.1:7600");
+    }
 }

@@ -141,10 +141,15 @@ fn cells(record: &AuditRecord) -> [String; 10] {
         0 => record.outcome.to_string(),
         more => format!("{} (+{more})", record.outcome),
     };
+    // A call that its handler authorizes has no verb.
+    let verb = match record.method.rsplit_once('/') {
+        Some((_, method)) if record.verb.is_empty() => method.to_string(),
+        Some(_) | None => record.verb.clone(),
+    };
     let cells = [
         &time,
         &record.user,
-        &record.verb,
+        &verb,
         &record.resource,
         &record.namespace,
         &record.name,
@@ -159,6 +164,15 @@ fn cells(record: &AuditRecord) -> [String; 10] {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_call_without_a_verb_shows_its_method() {
+        let record = AuditRecord {
+            method: "gantry.api.v1.Ci/ClosePreview".to_string(),
+            ..AuditRecord::default()
+        };
+        assert_eq!(cells(&record)[2], "ClosePreview");
+    }
 
     #[test]
     fn suppressed_calls_are_counted() {

@@ -342,10 +342,11 @@ fn show(global: &Global, message: &api::Resource) -> Outcome {
         ]);
     }
     if let Some(expiry) = expiry {
-        settings.push((
-            "expires",
-            Some(until(System.now(), expiry.renewed_at.after(expiry.lifetime))),
-        ));
+        let end = resource
+            .metadata
+            .deleted_at
+            .unwrap_or(expiry.renewed_at.after(expiry.lifetime));
+        settings.push(("expires", Some(until(System.now(), end))));
     }
     settings.extend(limits.iter().map(|limit| ("limit", Some(describe_limit(limit)))));
     let line = |(key, value): (&str, Option<String>)| format!("{key:<14}{}\n", value.as_deref().unwrap_or("not set"));

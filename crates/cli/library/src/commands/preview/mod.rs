@@ -141,6 +141,11 @@ async fn list(global: &Global) -> Outcome {
     for namespace in client.list_resources(Kind::Namespace, "").await? {
         let Some(expiry) = namespace.expiry() else { continue };
         let name = namespace.metadata.name.to_string();
+        if namespace.metadata.deleted_at.is_some() {
+            output::note(&format!(
+                "{name} is being deleted; `kubectl describe namespace {name}` shows what remains"
+            ));
+        }
         let end = namespace
             .metadata
             .deleted_at

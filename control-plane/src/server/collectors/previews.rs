@@ -1,14 +1,16 @@
 //! Deletes the namespaces that have expired. `gantry_kube_translate::previews` decides when and how.
+//! Their replicas are killed if they take too long to stop.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use gantry_env::ClockHistory;
 use gantry_kube_translate::previews;
-use gantry_leader::admission::Decision;
-use gantry_model::Name;
-use gantry_model::resource::Kind;
+use gantry_leader::admission::{Decision, suspend};
+use gantry_model::resource::{Kind, Resource, ResourceKey};
+use gantry_model::{DurationMs, Name, Timestamp};
 use gantry_raft::Topic;
-use gantry_state::State;
+use gantry_state::{State, Transaction};
 
 use crate::context::Context;
 use crate::context::watch_engine::Follower;
@@ -18,6 +20,10 @@ const PAUSE: Duration = Duration::from_secs(2);
 
 /// The pause after a failure, which may last until an admin acts.
 const RETRY_PAUSE: Duration = Duration::from_secs(60);
+
+/// How long the replicas of a deleted preview may take to stop: ten times the default grace period of Kubernetes. A pull request chooses
+/// its own grace period, with which it could otherwise outlive its expiry by months.
+const STOP_TIME_MAX: DurationMs = DurationMs::secs(300);
 
 /// Runs for a term. While no namespace has an expiry, it only waits for one.
 pub async fn expire_previews(context: Arc<Context>) {
@@ -38,6 +44,21 @@ pub async fn expire_previews(context: Arc<Context>) {
                 pause = RETRY_PAUSE;
             }
         }
+        let deleted = deleted_previews(&context.raft.state());
+        for key in deleted {
+            let kill = |state: &State| {
+                let history = context.clock_history.load_full();
+                let now = context.env.now();
+                let step = state
+                    .resource(&key)
+                    .and_then(|stored| kill_overdue(state, &history, stored, now));
+                step.unwrap_or_else(|| Transaction::new(now, Vec::new()))
+            };
+            if let Err(error) = context.commit_step(kill).await {
+                tracing::warn!(%key, %error, "failed to kill the replicas of a deleted preview; retrying");
+                pause = RETRY_PAUSE;
+            }
+        }
         tokio::time::sleep(pause).await;
     }
 }
@@ -52,4 +73,68 @@ fn due_previews(context: &Context, state: &State) -> Option<Vec<Name>> {
     all.peek()?;
     let due = all.filter(|stored| previews::is_due(state, &history, stored));
     Some(due.map(|stored| stored.metadata.name.clone()).collect())
+}
+
+fn deleted_previews(state: &State) -> Vec<ResourceKey> {
+    let all = state.resources(Kind::Namespace);
+    let deleted = all.filter(|stored| stored.expiry().is_some() && stored.metadata.deleted_at.is_some());
+    deleted.map(Resource::key).collect()
+}
+
+/// Ends the grace periods in a preview that was deleted [`STOP_TIME_MAX`] ago. Returns `None` if there is nothing to write.
+fn kill_overdue(state: &State, history: &ClockHistory, namespace: &Resource, now: Timestamp) -> Option<Transaction> {
+    if namespace.expiry().is_none() || history.age(namespace.metadata.deleted_at?) < STOP_TIME_MAX {
+        return None;
+    }
+    let name = &namespace.metadata.name;
+    let services: Vec<Name> = state.services_in(name).map(|service| service.name.clone()).collect();
+    let mut decision = Decision::from(Transaction::new(now, Vec::new()));
+    suspend::set_stop_timeout(state, &mut decision, name, &services, Some(0));
+    (!decision.transaction.ops.is_empty()).then_some(decision.transaction)
+}
+
+#[cfg(test)]
+mod tests {
+    use gantry_model::ServiceId;
+    use gantry_model::resource::Spec;
+    use gantry_state::{Object, Op};
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn a_grace_period_does_not_keep_a_deleted_preview_running() {
+        let id = ServiceId(5);
+        let start = Timestamp(1);
+        let spec = json!({ "mode": { "replicated": { "replicas": 1 } }, "template": { "containers": [{ "name": "main", "spec": { "image": "app:1" } }] } });
+        let revision = json!({ "service": id, "number": 1, "spec": spec, "created_at": 1, "cause": "apply" });
+        let service = json!({
+            "id": id, "namespace": "pr-1", "name": "web", "spec": spec, "revision": 1, "created_at": 1, "updated_at": 1,
+            "deleting": true,
+        });
+        let objects = [
+            Object::Revision(from_value(revision).unwrap()),
+            Object::Service(from_value(service).unwrap()),
+        ];
+        let mut state = State::default();
+        state.apply(1, 1, &Transaction::new(start, objects.map(Op::put).into()));
+        let expiry = json!({ "lifetime": STOP_TIME_MAX, "renewed_at": start });
+        let [preview, ordinary] = [json!({ "expiry": expiry }), json!({})].map(|settings| {
+            let settings = Spec::Namespace(from_value(settings).unwrap());
+            let mut namespace = Resource::new(None, Name::new("pr-1").unwrap(), settings);
+            namespace.metadata.deleted_at = Some(start);
+            namespace
+        });
+
+        let mut history = ClockHistory::default();
+        history.observe(start, DurationMs::ZERO);
+        assert!(kill_overdue(&state, &history, &preview, start).is_none());
+        let now = start.after(STOP_TIME_MAX);
+        history.observe(now, STOP_TIME_MAX);
+        assert!(kill_overdue(&state, &history, &ordinary, now).is_none());
+        let step = kill_overdue(&state, &history, &preview, now).unwrap();
+        state.apply(2, 1, &step);
+        assert_eq!(state.service(id).unwrap().metadata.stop_timeout, Some(DurationMs::ZERO));
+        assert!(kill_overdue(&state, &history, &preview, now).is_none());
+    }
 }

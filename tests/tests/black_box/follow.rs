@@ -3,6 +3,7 @@
 use gantry_tests::{Cluster, ClusterSpec, until};
 
 const IMAGE: &str = "127.0.0.1:5000/app:stable";
+const STAGED: &str = "127.0.0.1:5000/app:staged";
 const NODE: &str = "h2";
 
 fn run(cluster: &Cluster, line: &str) -> String {
@@ -26,14 +27,19 @@ fn start_registry(cluster: &Cluster) {
     });
 }
 
+/// Moves the tag in the registry to an image that the cluster does not have, like one that was built elsewhere.
 fn push(cluster: &Cluster, version: &str, command: &str) {
     let dockerfile = format!("FROM busybox:v1\nENV VERSION={version}\nCMD {command}\n");
     let dockerfile = cluster.lab.write(NODE, "app/Dockerfile", &dockerfile);
     run(
         cluster,
-        &format!("build -t {IMAGE} {}", dockerfile.trim_end_matches("/Dockerfile")),
+        &format!("build -t {STAGED} {}", dockerfile.trim_end_matches("/Dockerfile")),
     );
-    run(cluster, &format!("image push --plain-http --uncompressed {IMAGE}"));
+    run(cluster, &format!("image push --plain-http --uncompressed {STAGED}"));
+    run(cluster, &format!("image rm {STAGED}"));
+    let retag = "type=application/vnd.oci.image.manifest.v1+json; url=http://127.0.0.1:5000/v2/app/manifests; \
+                 curl -sSf -H Accept:$type $url/staged | curl -sSf -X PUT -H Content-Type:$type --data-binary @- $url/stable";
+    let _ = cluster.lab.exec(NODE, &["sh", "-c", retag]).ok();
 }
 
 fn until_output(cluster: &Cluster, arguments: &[&str], words: &str) {

@@ -25,7 +25,7 @@ use gantry_model::object::{Availability, Node, NodeCondition, NodeStatus, Releas
 use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};
 use gantry_model::spec::{ProjectMount, ServiceSpec};
 use gantry_model::{ApiError, Digest, ImageReference, Name, NodeId, REGISTRY_DEFAULT};
-use gantry_state::{Op, State, Transaction};
+use gantry_state::{Object, Op, State, Transaction};
 
 /// Returns the tag that an image gets when `namespace` pulls it with credentials, such as `gantry.local/shop/host_5000/web:v1`. There is
 /// none for a pinned image, or if that name would be invalid.
@@ -164,7 +164,8 @@ pub fn check_use(state: &State, transaction: &Transaction) -> Result<(), ApiErro
             // The first two conditions are the common cases, and spare the scan of all tags in the third.
             let is_allowed = stored.is_some_and(|stored| uses(&stored.spec, digest))
                 || resolves_to(state, namespace, image, digest)
-                || is_available(state, namespace, digest);
+                || is_available(state, namespace, digest)
+                || records_pull(transaction, namespace, image, digest);
             if !is_allowed {
                 let reason = format!("image '{image}' is not shared with namespace {namespace}");
                 return Err(ApiError::denied(service.object(), reason).hint(format!(
@@ -174,6 +175,18 @@ pub fn check_use(state: &State, transaction: &Transaction) -> Result<(), ApiErro
         }
     }
     Ok(())
+}
+
+/// Returns whether the transaction gives the image its [`private_tag`], as the update of a followed tag does after its pull.
+fn records_pull(transaction: &Transaction, namespace: &Name, image: &str, digest: &str) -> bool {
+    let reference = image.parse::<ImageReference>().ok();
+    let Some(name) = reference.and_then(|reference| private_tag(namespace, &reference)) else {
+        return false;
+    };
+    transaction
+        .ops
+        .iter()
+        .any(|op| matches!(op.object(), Some(Object::Tag(tag)) if tag.reference == name && tag.digest == digest))
 }
 
 /// Returns whether the name of an image means this digest in `namespace`.

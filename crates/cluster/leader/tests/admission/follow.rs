@@ -6,6 +6,7 @@ use gantry_env::Env;
 use gantry_leader::admission::{self, policy, releases};
 use gantry_leader::catalog::{point_tag, push_tag};
 use gantry_leader::follow::{Candidate, Group, monitored_revision};
+use gantry_leader::image_access;
 use gantry_model::object::{ImageRecord, ReplicaCounts, RolloutState};
 use gantry_model::spec::{Application, Dependency, DependencyCondition, RestartCondition, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, Timestamp};
@@ -304,5 +305,19 @@ fn a_tag_of_the_cluster_is_followed_after_a_push_but_not_after_a_build_or_a_pull
         push_tag(&cluster.state, IMAGE, &digest(digit), &mut push);
         cluster.commit(&push);
         assert_eq!(find(&cluster).unwrap().digest, digest(digit));
+    }
+}
+
+#[test]
+fn a_namespace_may_use_an_image_without_a_tag_only_if_the_update_has_pulled_it() {
+    let cluster = deploy(&pair());
+    let candidate = Candidate {
+        image: IMAGE.to_string(),
+        digest: digest("2"),
+    };
+    for is_pulled in [true, false] {
+        let decision = group(&cluster).release(&cluster.env, &candidate, is_pulled).unwrap();
+        let checked = image_access::check_use(&cluster.state, &decision.transaction);
+        assert_eq!(checked.is_ok(), is_pulled, "{checked:?}");
     }
 }

@@ -68,7 +68,7 @@ pub async fn follow_images(context: Arc<Context>, term: Arc<TermHandle>) {
                 }
             }
             Some(()) = reports.next() => {}
-            Some(()) = conclusions.next() => {}
+            Some(is_stabilizing) = conclusions.next() => schedule.has_changed |= is_stabilizing,
             _ = tick.tick(), if !schedule.entries.is_empty() => {
                 for check in schedule.start_due(context, &term) {
                     checks.push(check.run(context, &requests));
@@ -88,7 +88,7 @@ struct Schedule {
     entries: BTreeMap<ServiceId, Entry>,
     /// The namespaces with a check in progress.
     running: BTreeSet<Name>,
-    /// Whether the state has changed since the updates were last judged.
+    /// Whether the state has changed since the updates were last judged, or one of them depends on the time.
     has_changed: bool,
 }
 
@@ -227,7 +227,9 @@ async fn report_blocked(context: &Context, id: ServiceId, text: String) {
 }
 
 /// Stores the outcome of each update that has one. A slow pull of its namespace does not delay that.
-async fn conclude_updates(context: &Context, term: &TermHandle, mut services: BTreeSet<ServiceId>) {
+/// Returns whether one must be judged again even if the state does not change.
+async fn conclude_updates(context: &Context, term: &TermHandle, mut services: BTreeSet<ServiceId>) -> bool {
+    let mut is_stabilizing = false;
     while let Some(id) = services.pop_first() {
         let state = context.raft.shared_state();
         let monitored = state.service(id).and_then(monitored_revision);
@@ -237,6 +239,7 @@ async fn conclude_updates(context: &Context, term: &TermHandle, mut services: BT
         for member in &group.members {
             services.remove(&member.id);
         }
+        is_stabilizing |= group.is_stabilizing(context.env.now());
         if group
             .conclude(context.env.as_ref())
             .is_ok_and(|decision| decision.transaction.ops.is_empty())
@@ -257,6 +260,7 @@ async fn conclude_updates(context: &Context, term: &TermHandle, mut services: BT
             );
         }
     }
+    is_stabilizing
 }
 
 #[cfg(test)]

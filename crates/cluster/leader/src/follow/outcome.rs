@@ -1,16 +1,28 @@
 //! Ends the monitoring of an update, and rolls back one that has failed.
 
 use gantry_env::Env;
-use gantry_model::ApiError;
 use gantry_model::event::EventKind;
 use gantry_model::object::{ConditionKind, Rollout, RolloutKind, Service, ServiceStatus};
+use gantry_model::{ApiError, DurationMs, Timestamp};
 use gantry_reconcile::{is_migration, rollback_to};
 use gantry_state::{Key, Op, State};
 
 use super::{AUTHOR, Group, current_status, private_tag};
 use crate::admission::{Decision, TransactionBuilder, releases};
 
+/// How long a service must stay converged if its rollout counts no failures. Without a readiness check, such a rollout completes even if
+/// the program exits at once. This is three times the longest run that counts towards a crash loop.
+const STABLE_AFTER: DurationMs = DurationMs::secs(30);
+
 impl Group<'_> {
+    /// Returns whether the outcome of the update may change with time alone.
+    #[must_use]
+    pub fn is_stabilizing(&self, now: Timestamp) -> bool {
+        self.members
+            .iter()
+            .any(|member| is_on_update(member) && is_stabilizing(self.state, member, now))
+    }
+
     /// Returns whether an update may change data, so that the earlier image no longer works.
     pub(super) fn may_migrate(&self) -> bool {
         self.settings.keeps_failed || self.members.iter().any(|member| migrates(self.state, member))
@@ -29,7 +41,7 @@ impl Group<'_> {
         if failure.is_none() {
             // A sleeping service is judged alone when it wakes.
             monitored.retain(|member| !current_status(state, member).is_some_and(ServiceStatus::is_asleep));
-            if !monitored.iter().all(|member| has_ended(state, member)) {
+            if !monitored.iter().all(|member| has_ended(state, member, builder.now)) {
                 return Ok(builder.finish());
             }
         }
@@ -108,9 +120,17 @@ fn failure(state: &State, service: &Service) -> Option<String> {
 }
 
 /// Returns whether the update has succeeded or was superseded.
-fn has_ended(state: &State, service: &Service) -> bool {
-    let works = current_status(state, service).is_some_and(ServiceStatus::is_converged);
+fn has_ended(state: &State, service: &Service, now: Timestamp) -> bool {
+    let works =
+        current_status(state, service).is_some_and(ServiceStatus::is_converged) && !is_stabilizing(state, service, now);
     !is_on_update(service) || (works && !service.rollout.as_deref().is_some_and(Rollout::is_running))
+}
+
+/// Returns whether the service has converged, but not yet for [`STABLE_AFTER`].
+fn is_stabilizing(state: &State, service: &Service, now: Timestamp) -> bool {
+    let converged = current_status(state, service).and_then(|status| status.condition(ConditionKind::Converged));
+    service.spec.update.limits().is_some()
+        && converged.is_some_and(|condition| condition.holds && now < condition.since.after(STABLE_AFTER))
 }
 
 /// Returns whether the image runs to completion in the service. Even a run that has failed may have changed data.

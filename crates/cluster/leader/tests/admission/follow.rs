@@ -9,7 +9,7 @@ use gantry_leader::follow::{Candidate, Group, monitored_revision};
 use gantry_leader::image_access;
 use gantry_model::object::{ImageRecord, ReplicaCounts, RolloutState};
 use gantry_model::spec::{Application, Dependency, DependencyCondition, RestartCondition, ServiceSpec};
-use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
 use gantry_state::{Object, Op, Transaction};
 use serde_json::{Value, from_value, json};
 
@@ -319,5 +319,27 @@ fn a_namespace_may_use_an_image_without_a_tag_only_if_the_update_has_pulled_it()
         let decision = group(&cluster).release(&cluster.env, &candidate, is_pulled).unwrap();
         let checked = image_access::check_use(&cluster.state, &decision.transaction);
         assert_eq!(checked.is_ok(), is_pulled, "{checked:?}");
+    }
+}
+
+#[test]
+fn an_update_whose_rollout_counts_no_failures_is_monitored_until_it_is_stable() {
+    let mut web = following(json!({}));
+    let limits = json!({
+        "replacement": "rolling", "max_surge": { "percent": 25 }, "max_unavailable": { "percent": 25 },
+        "partition": 0, "min_ready": 0, "progress_deadline": 600_000,
+    });
+    web.behavior = from_value(json!({ "semantics": "kubernetes" })).unwrap();
+    web.update = from_value(json!({ "window": limits })).unwrap();
+    web.rollback = from_value(json!({ "window": limits })).unwrap();
+    for (seconds, digit) in [(29, "1"), (30, "2")] {
+        let mut cluster = deploy(&application(&[("web", web.clone())]));
+        update(&mut cluster, IMAGE, "2").unwrap();
+        end_rollout(&mut cluster, "web", "converged");
+        assert!(group(&cluster).is_stabilizing(cluster.env.now()));
+        cluster.env.advance(DurationMs::secs(seconds));
+        end_rollout(&mut cluster, "web", "converged");
+        end_rollout(&mut cluster, "web", "failed");
+        assert_runs(&cluster, "web", digit);
     }
 }

@@ -199,6 +199,8 @@ impl<'a> Group<'a> {
                 Some(format!("{name} is stopped"))
             } else if !member.quarantine.is_empty() {
                 Some(format!("{name} is quarantined"))
+            } else if member.spec.image_pull.pending && member.pull.failed {
+                Some(format!("the pull of {name} has failed: apply it again"))
             } else if is_rolling_out(self.state, member) {
                 Some(format!("waiting for the rollout of {name}"))
             } else if !self.settings.host_access && policy::has_host_access(self.state, member) {

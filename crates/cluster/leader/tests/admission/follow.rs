@@ -343,3 +343,13 @@ fn an_update_whose_rollout_counts_no_failures_is_monitored_until_it_is_stable() 
         assert_runs(&cluster, "web", digit);
     }
 }
+
+#[test]
+fn a_failed_pull_is_not_described_as_a_rollout_in_progress() {
+    let mut cluster = deploy(&pair());
+    cluster.edit("web", |service| {
+        std::sync::Arc::make_mut(&mut service.spec).image_pull.pending = true;
+        service.pull.failed = true;
+    });
+    assert_refused(&mut cluster, "2", "the pull of web has failed");
+}

@@ -61,12 +61,12 @@ def timed(action):
 class Lab:
     """Hosts `h1`…`hN` at 10.77.0.1…N on a private network."""
 
-    def __init__(self, count, suffix="", subnet="10.77.0"):
+    def __init__(self, count, suffix="", subnet="10.77.0", options=()):
         self.name = f"b{os.getpid()}{suffix}"
         self.dir = pathlib.Path("/run/gantry-lab") / self.name
         self.hosts = [f"h{index + 1}" for index in range(count)]
         try:
-            run([SCRIPT, self.name, "up", str(count), "--subnet", subnet])
+            run([SCRIPT, self.name, "up", str(count), "--subnet", subnet, *options])
         except Failed:
             self.down()
             raise

@@ -29,6 +29,7 @@ services:
     secrets: [password]
     ports: ["5432:5432"]
     volumes: [data:/var/lib/postgresql/data]
+    stop_grace_period: 1m
     healthcheck:
       test: [CMD, pg_isready, -h, localhost]
       interval: 5s

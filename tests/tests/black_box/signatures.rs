@@ -44,8 +44,12 @@ impl<'a> Signer<'a> {
             rootfs: busybox_rootfs(cluster.dir()),
         };
         let token = signer.run("registry token create --push");
-        let login = json!({ "auths": { BUILT_IN: { "username": "ci", "password": token.trim() } } });
-        signer.write("config.json", &login.to_string());
+        let login = format!(
+            "env NO_PROXY=* skopeo login --tls-verify=false --authfile {}/config.json -u ci -p {} {BUILT_IN}",
+            signer.dir,
+            token.trim()
+        );
+        let _ = cluster.lab.exec("h1", &login.split(' ').collect::<Vec<_>>()).ok();
         signer.write("registry-ca.pem", &signer.run("registry ca"));
         signer.cosign(2, "generate-key-pair --output-key-prefix release");
         Some(signer)

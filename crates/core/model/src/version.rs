@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::ApiError;
 
 /// The remedy for data that is older than this binary supports.
-const NO_MIGRATION: &str = "there is no migration before the first release: run the build of gantry that wrote it, or create a new \
+const NO_MIGRATION: &str = "this binary has no migration for that data: run the build of gantry that wrote it, or create a new \
     cluster in empty data directories; that cluster has none of the services, secrets and volume data, so keep the old directories";
 
 /// A version of the stored formats and protocols. It is independent of the release number.
@@ -19,10 +19,9 @@ const NO_MIGRATION: &str = "there is no migration before the first release: run 
 pub struct ClusterVersion(pub u32);
 
 impl ClusterVersion {
-    /// The oldest version that this binary supports. It equals [`Self::LATEST`] until a release is tagged, so a change of a stored
-    /// format raises both.
+    /// The oldest version that this binary supports, that of release 0.1.0. Older data directories and backups are refused.
     pub const OLDEST: Self = Self(15);
-    /// The newest version that this binary supports.
+    /// The newest version that this binary supports. Once it is released, a change of a stored format raises it; see `CONTRIBUTING.md`.
     pub const LATEST: Self = Self(15);
 
     /// Returns the version before this one.

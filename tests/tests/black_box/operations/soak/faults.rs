@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use gantry_tests::{Cluster, Random, until};
 
-use super::workload::check_ready;
+use super::workload::{Workload, check_ready};
 use super::{BINARY, SHAPE, processes};
 
 /// Timeout for a command that goes through all members. An upgrade sends the unoptimized binary to each.
@@ -25,13 +25,14 @@ pub enum Fault {
     ReadOnlyDisk,
     ServerRollback,
     ClockStep,
+    Rollout,
     Upgrade,
     CaRotation,
     BackupAndRestore,
 }
 
 impl Fault {
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::KillDaemon,
         Self::KillDatabase,
         Self::StopDaemon,
@@ -42,6 +43,7 @@ impl Fault {
         Self::ReadOnlyDisk,
         Self::ServerRollback,
         Self::ClockStep,
+        Self::Rollout,
         Self::Upgrade,
         Self::CaRotation,
         Self::BackupAndRestore,
@@ -67,7 +69,13 @@ impl Fault {
 
     /// Injects the fault and ends it. Returns its description, and the error of a procedure that failed. Nothing on the `spared` hosts is
     /// restarted.
-    pub fn inject(self, cluster: &Cluster, random: &mut Random, spared: &[&str]) -> (String, Option<String>) {
+    pub fn inject(
+        self,
+        cluster: &Cluster,
+        workload: &mut Workload<'_>,
+        random: &mut Random,
+        spared: &[&str],
+    ) -> (String, Option<String>) {
         let members = [cluster.servers(), cluster.agents()].concat();
         let mut hosts = if self == Self::ServerRollback {
             cluster.servers()
@@ -97,7 +105,9 @@ impl Fault {
             _ => cluster.start_agent(&host),
         };
         let description = match self {
-            Self::KillDatabase | Self::Upgrade | Self::CaRotation | Self::BackupAndRestore => format!("{self:?}"),
+            Self::KillDatabase | Self::Rollout | Self::Upgrade | Self::CaRotation | Self::BackupAndRestore => {
+                format!("{self:?}")
+            }
             Self::PowerCutOfAll => format!("{self:?} for {length:?}"),
             _ => format!("{self:?} of {role} {host} for {length:?}"),
         };
@@ -109,11 +119,7 @@ impl Fault {
                 std::thread::sleep(length);
                 restart();
             }
-            Self::KillDatabase => {
-                let all = processes::of_host(lab, "h4").into_iter();
-                all.filter(|process| processes::read(*process, "comm") == "postgres\n")
-                    .for_each(|process| process.kill());
-            }
+            Self::KillDatabase => kill_database(cluster),
             Self::StopDaemon => {
                 daemon.signal("STOP");
                 std::thread::sleep(length);
@@ -150,15 +156,7 @@ impl Fault {
                 lab.roll_back_disk(&host);
                 cluster.power_on(&host);
             }
-            Self::ClockStep => {
-                let step = random.pick(&CLOCK_STEPS);
-                println!("  by {step} s");
-                lab.set_clock_offset(&host, step);
-                // The daemons see a step only after a moment.
-                std::thread::sleep(length + Duration::from_secs(2));
-                write_to_servers(cluster);
-                lab.set_clock_offset(&host, 0);
-            }
+            Self::ClockStep => step_clock(cluster, &host, random.pick(&CLOCK_STEPS), length),
             Self::FullDisk => {
                 lab.fill_disk(&host);
                 write_to_servers(cluster);
@@ -172,17 +170,33 @@ impl Fault {
                     check_ready(cluster, &host)
                 });
             }
-            Self::Upgrade => error = run_procedure(cluster, &["cluster", "upgrade", BINARY, "--force"]),
+            Self::Rollout => error = workload.roll_out().err(),
+            Self::Upgrade => error = run_procedure(cluster, &["cluster", "upgrade", BINARY, "--force"]).err(),
             // A restore replaces the context, and the rotation must not wait for the earlier one.
-            Self::CaRotation => error = run_procedure(cluster, &["cluster", "ca", "rotate", "--force"]),
+            Self::CaRotation => error = run_procedure(cluster, &["cluster", "ca", "rotate", "--force"]).err(),
             Self::BackupAndRestore => restore_all_servers(cluster),
         }
         (description, error)
     }
 }
 
+fn kill_database(cluster: &Cluster) {
+    let all = processes::of_host(&cluster.lab, "h4").into_iter();
+    all.filter(|process| processes::read(*process, "comm") == "postgres\n")
+        .for_each(|process| process.kill());
+}
+
+fn step_clock(cluster: &Cluster, host: &str, seconds: i64, length: Duration) {
+    println!("  by {seconds} s");
+    cluster.lab.set_clock_offset(host, seconds);
+    // The daemons see a step only after a moment.
+    std::thread::sleep(length + Duration::from_secs(2));
+    write_to_servers(cluster);
+    cluster.lab.set_clock_offset(host, 0);
+}
+
 /// Runs a long `gantry` command, and returns its output if it fails.
-fn run_procedure(cluster: &Cluster, arguments: &[&str]) -> Option<String> {
+pub fn run_procedure(cluster: &Cluster, arguments: &[&str]) -> Result<(), String> {
     let context = format!("GANTRY_CONTEXT={}", cluster.context().display());
     let prefix = [
         "timeout",
@@ -194,7 +208,14 @@ fn run_procedure(cluster: &Cluster, arguments: &[&str]) -> Option<String> {
         BINARY,
     ];
     let output = cluster.lab.exec("h1", &[prefix.as_slice(), arguments].concat());
-    (output.code != 0).then(|| format!("exit code {}: {}{}", output.code, output.out, output.err))
+    if output.code == 0 {
+        Ok(())
+    } else {
+        Err(format!(
+            "{arguments:?}: exit code {}: {}{}",
+            output.code, output.out, output.err
+        ))
+    }
 }
 
 /// An idle server writes nothing. The command fails if its server exits.

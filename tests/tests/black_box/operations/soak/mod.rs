@@ -3,6 +3,7 @@
 //! `GANTRY_SOAK_SECONDS` sets the duration, of which each file system gets half, and `GANTRY_SOAK_SEED` the sequence of faults.
 
 mod faults;
+mod images;
 mod processes;
 mod usage;
 mod workload;
@@ -99,7 +100,9 @@ fn run(file_system: FileSystem) {
     while samples.len() < SAMPLES_MIN || watch.elapsed() < duration {
         let fault = soak.random.pick(&partial);
         soak.inject(fault, &MEASURED.map(|(_, host)| host));
-        samples.push(Usage::measure(&cluster));
+        let sample = Usage::measure(&cluster);
+        println!("  {sample:?}");
+        samples.push(sample);
     }
     soak.violations.extend(usage::report(&samples));
     soak.finish(watch.elapsed());
@@ -120,7 +123,9 @@ fn start(file_system: FileSystem) -> Cluster {
             .ok();
     }
     key.sign(&lab.srv("h1", "gantry"), ReleaseKey::RELEASE);
-    Cluster::launch(lab, SHAPE, &[], LAUNCHER.to_string())
+    // With fewer copies, a fault could move the database's image to the measured node at any time, which would look like a leak.
+    let copies = SHAPE.agents.to_string();
+    Cluster::launch(lab, SHAPE, &["--image-copies", &copies], LAUNCHER.to_string())
 }
 
 /// Prints the cluster's own view if the test fails, since a run is expensive to repeat.
@@ -139,7 +144,7 @@ impl Soak<'_> {
     fn inject(&mut self, fault: Fault, spared: &[&str]) {
         let loads = self.workload.load_web();
         let whole = Stopwatch::start();
-        let (description, error) = fault.inject(self.cluster, &mut self.random, spared);
+        let (description, error) = fault.inject(self.cluster, &mut self.workload, &mut self.random, spared);
         let mut violations = Vec::from_iter(error);
         let recovery = Stopwatch::start();
         self.workload.until_healthy();

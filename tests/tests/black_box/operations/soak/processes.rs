@@ -11,7 +11,8 @@ use gantry_tests::{Lab, Process};
 
 /// The programs of the exclusive services.
 const EXCLUSIVE: [&str; 2] = ["postgres", "tail"];
-const SCAN_INTERVAL: Duration = Duration::from_millis(50);
+/// A scan reads a file of every process, so a shorter interval takes noticeable CPU time from the cluster.
+const SCAN_INTERVAL: Duration = Duration::from_millis(100);
 
 fn all() -> impl Iterator<Item = Process> {
     let entries = fs::read_dir("/proc").expect("/proc is readable").flatten();

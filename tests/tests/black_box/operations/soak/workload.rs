@@ -4,12 +4,18 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use gantry_tests::{Cluster, CommandOutput, Lab, Load, Stream, postgres_rootfs, until, web_rootfs};
+use gantry_tests::{Cluster, CommandOutput, Lab, Load, Stream, until};
 
+use super::faults::run_procedure;
+use super::images::Images;
 use super::{CLIENT, SHAPE};
 
 const LOAD: &str = env!("CARGO_BIN_EXE_load");
 const WEB_REPLICAS: usize = 4;
+/// The node that receives new images. The database's node and the measured one have to fetch them.
+const IMAGE_SOURCE: &str = "h5";
+/// The number of recent versions of the web image that a rollout keeps.
+const VERSIONS_KEPT: u32 = 3;
 
 /// `db` is pinned by its data, to a node that both phases restart. `single` is exclusive by its lease, and moves.
 const MANIFEST: &str = r#"
@@ -25,12 +31,12 @@ services:
     deploy: { placement: { constraints: [node.hostname == h4] } }
     x-gantry: { stateful: { exclusive: true } }
   single:
-    image: web:v1
+    image: web:v0
     command: [tail, -f, /dev/null]
     stop_grace_period: 1s
     x-gantry: { stateful: { exclusive: true } }
   web:
-    image: web:v1
+    image: web:vVERSION
     command: [/usr/sbin/nginx, -c, /etc/nginx.conf]
     configs: [{ source: site, target: /etc/nginx.conf }]
     ports: ["8080:80"]
@@ -55,7 +61,7 @@ while :; do
     if timeout 2 "$0" -Xq -h "10.77.0.$((4 + row % 3))" -U web postgres -c "insert into rows values ($row)" 2>/dev/null; then
         echo "$row" >>/srv/acknowledged
     fi
-    sleep 0.1
+    sleep 0.25
 done
 "#;
 
@@ -71,24 +77,23 @@ pub fn check_ready(cluster: &Cluster, host: &str) -> Result<(), String> {
 pub struct Workload<'a> {
     cluster: &'a Cluster,
     psql: String,
+    images: Images,
+    web_version: u32,
 }
 
 impl<'a> Workload<'a> {
     /// Deploys the services and starts the writer.
     pub fn start(cluster: &'a Cluster, postgres: &Path) -> Self {
-        let web = web_rootfs(cluster.dir(), Path::new(LOAD));
-        let database = postgres_rootfs(&cluster.dir().join("postgres"), postgres);
-        for (tar, reference) in [(web, "web:v1"), (database, "postgres:v1")] {
-            let _ = cluster
-                .gantry(&["image", "import", &tar.to_string_lossy(), reference])
-                .ok();
-        }
-        let path = cluster.manifest("soak.yaml", MANIFEST);
-        let _ = cluster
-            .gantry(&["apply", "-f", &path, "--wait", "--timeout", "100s"])
-            .ok();
-        let psql = postgres.join("bin/psql").to_string_lossy().into_owned();
-        let workload = Self { cluster, psql };
+        let workload = Self {
+            cluster,
+            psql: postgres.join("bin/psql").to_string_lossy().into_owned(),
+            images: Images::prepare(cluster.dir().join("images"), postgres),
+            web_version: 0,
+        };
+        workload
+            .load_image(&workload.images.database())
+            .expect("the image can be loaded");
+        workload.deploy().expect("the services start");
         workload.query("create table if not exists rows (id bigint primary key)");
         let _ = cluster.lab.write(CLIENT, "acknowledged", "");
         let _ = cluster
@@ -96,6 +101,29 @@ impl<'a> Workload<'a> {
             .spawn(CLIENT, "writer.log", &["sh", "-c", WRITER, &workload.psql]);
         workload.until_healthy();
         workload
+    }
+
+    /// Updates the web service to a new image, and removes an old one. Version 0 remains, for `single`.
+    pub fn roll_out(&mut self) -> Result<(), String> {
+        self.web_version += 1;
+        self.deploy()?;
+        if self.web_version > VERSIONS_KEPT {
+            let old = format!("web:v{}", self.web_version - VERSIONS_KEPT);
+            run_procedure(self.cluster, &["image", "rm", "--force", &old])?;
+        }
+        Ok(())
+    }
+
+    /// Loads the current version of the web image, and applies the manifest.
+    fn deploy(&self) -> Result<(), String> {
+        self.load_image(&self.images.web(self.web_version))?;
+        let manifest = MANIFEST.replace("VERSION", &self.web_version.to_string());
+        let path = self.cluster.manifest("soak.yaml", &manifest);
+        run_procedure(self.cluster, &["apply", "-f", &path, "--wait", "--timeout", "8m"])
+    }
+
+    fn load_image(&self, archive: &str) -> Result<(), String> {
+        run_procedure(self.cluster, &["image", "load", archive, "--node", IMAGE_SOURCE])
     }
 
     /// Starts requests to the web service through every node.

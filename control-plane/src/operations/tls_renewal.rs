@@ -2,8 +2,6 @@
 //!
 //! For example, `edge/wildcard` is renewed with the key of another certificate. Nodes keep no secret on disk, so HTTPS would end with the
 //! next restart of their ingress. The write fails instead, and the stored version remains the usable one.
-//!
-//! Out of scope: a route or gateway with its key in a second secret, because those two are renewed one after the other.
 
 use std::collections::BTreeMap;
 
@@ -56,8 +54,8 @@ fn is_newest_served(state: &State, namespace: &Name, name: &Name) -> bool {
         .all_claimants()
         .filter(|owner| !matches!(owner.source, Source::Service(_)));
     owners.any(|owner| {
-        let mut combined = owner.served_certificates().filter(|tls| tls.key.is_none());
-        combined.any(|tls| tls.secret.source == *name && tls.secret.namespace_or(owner.namespace) == namespace)
+        let mut served = owner.served_certificates();
+        served.any(|tls| tls.secret.source == *name && tls.secret.namespace_or(owner.namespace) == namespace)
     })
 }
 

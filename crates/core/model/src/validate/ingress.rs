@@ -97,6 +97,9 @@ impl IngressRoutes {
             }
             let is_exact = matches!(rule.host, HostPattern::Exact(_));
             certificate(at.key("tls"), tls, is_exact);
+            if self.is_stored {
+                single_secret(at.key("tls"), tls);
+            }
         }
         for secret in rule.secrets() {
             secret_ref(at, secret, self.is_derived);
@@ -360,7 +363,8 @@ fn listener(at: Field<'_>, listener: &Listener) {
     // HTTP-01 would let a namespace prove that it controls a host of the default listeners.
     at.key("certificates")
         .list(&listener.certificates, ENTRIES_MAX, |at, tls| {
-            certificate(at, tls, false)
+            certificate(at, tls, false);
+            single_secret(at, tls);
         });
 }
 
@@ -389,6 +393,17 @@ fn certificate(at: Field<'_>, tls: &IngressTls, allows_http_challenge: bool) {
     }
     if tls.secrets().any(|secret| secret.namespace.is_some()) {
         at.reject("cannot store a certificate in another namespace");
+    }
+}
+
+/// A route or gateway serves the newest version of each secret, so a chain and a key in two secrets would not match during a renewal.
+/// A service may have two, because it changes both versions in one write.
+fn single_secret(at: Field<'_>, tls: &IngressTls) {
+    if tls.key.is_some() {
+        at.key("key").reject_with(
+            "cannot be set for a route or gateway, because two secrets cannot be renewed together",
+            "put the chain and the key in one secret",
+        );
     }
 }
 
@@ -716,6 +731,20 @@ mod tests {
             });
             assert_eq!(violation(&foreign), None);
         }
+    }
+
+    #[test]
+    fn only_a_service_has_its_key_in_a_second_secret() {
+        let tls = json!({ "secret": { "source": "chain" }, "key": { "source": "key" } });
+        let found = violation(&route(json!({ "tls": tls })));
+        assert_eq!(found.as_deref(), Some("route.rules[0].tls.key"));
+
+        let listener = json!({ "name": "a", "port": 443, "protocol": "https", "host": "*", "certificates": [tls] });
+        let found = violation(&resource(json!({ "gateway": { "listeners": [listener] } })));
+        assert_eq!(found.as_deref(), Some("gateway.listeners[0].certificates[0].key"));
+
+        let rule = json!({ "host": "a.test", "path": "/", "tls": tls, "backends": [{ "target": { "port": 80 } }] });
+        assert!(IngressRoutes::default().add(&from_value(rule).unwrap()).is_ok());
     }
 
     #[test]

@@ -13,7 +13,7 @@ pub const ACME_DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory
 pub struct IngressTls {
     /// Certificate chain in PEM, with the key unless that has a secret of its own.
     pub secret: SecretRef,
-    /// The key in PEM.
+    /// The key in PEM. Only the rule of a service can set it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<SecretRef>,
     /// If set, the cluster obtains the certificate via ACME, stores it in the secret and renews it.

@@ -63,7 +63,7 @@ pub const SET_SAVE_SHARE: u64 = 50;
 /// A saved set may list replicas that have since stopped. If no ingress is running yet, it waits this long for a set
 /// from the leader before using the saved one.
 pub const INGRESS_RESUME_DELAY: DurationMs = DurationMs(2_000);
-/// Delays before an ingress process that has exited is restarted.
+/// Delays before an ingress process that has exited is restarted, or a failed update of one is retried.
 pub const INGRESS_RESTART: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(10));
 /// An ingress process that has run for this long is restarted with the shortest delay again.
 pub const INGRESS_STABLE_PERIOD: DurationMs = DurationMs(60_000);

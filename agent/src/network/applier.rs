@@ -58,6 +58,8 @@ pub(crate) struct Datapath {
     /// The ingress does not use a saved set before this time.
     resume_at: Timestamp,
     ingress_restart: Backoff,
+    /// Delays the retries of an update that an ingress process has missed.
+    ingress_retry: Backoff,
     ingress_exited_at: Timestamp,
     /// Drift is not handled before this time.
     repair_after: Timestamp,
@@ -102,6 +104,7 @@ impl Datapath {
             rekey_check: REKEY_CHECK,
             resume_at: now.after(INGRESS_RESUME_DELAY),
             ingress_restart: INGRESS_RESTART,
+            ingress_retry: INGRESS_RESTART,
             ingress_exited_at: now,
             repair_after: now,
             host_ports: HostPorts::default(),
@@ -280,10 +283,13 @@ impl Datapath {
         }
         let host_ports = &self.host_ports;
         let address_policy = || host_ports.address_policy(&cluster_view);
-        self.shared
-            .ingress
-            .apply(&cluster_view, host_ports.denied_to_ingress(), address_policy)
-            .await;
+        let denied_ports = host_ports.denied_to_ingress();
+        let ingress = &self.shared.ingress;
+        if ingress.apply(&cluster_view, denied_ports, address_policy).await {
+            self.ingress_retry.reset();
+        } else {
+            self.retry_at = Some(next_attempt(&mut self.ingress_retry, self.shared.clock.now()));
+        }
     }
 }
 

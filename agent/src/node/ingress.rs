@@ -15,7 +15,7 @@ use std::time::Duration;
 use gantry_daemon::ProcessError;
 use gantry_dialer::AddressPolicy;
 use gantry_ingress::process::Handle;
-use gantry_ingress::{Report, ResponseCounts, with_source};
+use gantry_ingress::{Report, ResponseCounts, SnapshotDelta, with_source};
 use gantry_model::ServiceId;
 use gantry_model::demand::Flow;
 use tokio::sync::{Mutex, watch};
@@ -134,13 +134,14 @@ impl NodeIngress {
     }
 
     /// Applies the set's ingress rules, without binding `host_ports`. `address_policy` is called if a rule leads out of the cluster.
+    /// Returns whether every process has the rules; otherwise the caller must retry.
     pub async fn apply(
         &self,
         cluster_view: &ClusterView,
         host_ports: &BTreeSet<u16>,
         address_policy: impl FnOnce() -> Option<AddressPolicy>,
-    ) {
-        let Some(spec) = &self.spec else { return };
+    ) -> bool {
+        let Some(spec) = &self.spec else { return true };
         let (content, has_external_hosts) = {
             let selection = self.select(cluster_view);
             (selection.content().clone(), selection.has_external_hosts())
@@ -158,7 +159,9 @@ impl NodeIngress {
         faults::record("update the ingress routing table", &updated);
         if let Err(message) = updated {
             state.problems = vec![message];
+            return false;
         }
+        state.resync().await
     }
 
     /// Waits until the process exits. Never resolves if there is no process.
@@ -283,6 +286,17 @@ impl ProcessSpec {
     }
 }
 
+impl NodeSettings {
+    fn add_to(&self, delta: SnapshotDelta) -> SnapshotDelta {
+        SnapshotDelta {
+            host_ports: self.host_ports.clone(),
+            address_policy: self.address_policy.clone(),
+            gateway_address: self.gateway_address,
+            ..delta
+        }
+    }
+}
+
 impl State {
     fn clear_if_exited(&mut self) {
         if self.process.as_ref().is_some_and(|process| process.has_exited()) {
@@ -303,6 +317,17 @@ impl State {
             drop(process.take_responses().await);
             self.process = Some(Arc::new(process));
         }
+    }
+
+    /// Updates the replaced processes that have missed an update. Returns whether none is left.
+    async fn resync(&self) -> bool {
+        let (Some(process), Some((content, settings))) = (&self.process, &self.applied) else {
+            return true;
+        };
+        if process.needs_resync() {
+            process.resync(settings.add_to(content.delta_from(None))).await;
+        }
+        !process.needs_resync()
     }
 
     async fn reconcile(
@@ -336,10 +361,7 @@ impl State {
         {
             return Ok(());
         }
-        let mut delta = content.delta_from(self.applied.take().map(|(applied, _)| applied).as_ref());
-        delta.host_ports.clone_from(&settings.host_ports);
-        delta.address_policy.clone_from(&settings.address_policy);
-        delta.gateway_address = settings.gateway_address;
+        let delta = settings.add_to(content.delta_from(self.applied.take().map(|(applied, _)| applied).as_ref()));
         let problems = process.apply(delta).await?;
         let known: BTreeSet<String> = std::mem::replace(&mut self.problems, problems).into_iter().collect();
         for warning in self.problems.iter().filter(|warning| !known.contains(*warning)) {

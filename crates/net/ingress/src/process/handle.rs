@@ -26,7 +26,7 @@ impl Handle {
     /// there is none.
     pub async fn find(socket: &Path) -> Option<Self> {
         let process = gantry_daemon::Handle::find(&launcher(socket)).await?;
-        let predecessors = Predecessors::of(launcher(socket));
+        let predecessors = Predecessors::of(launcher(socket)).ok()?;
         Some(Self { process, predecessors })
     }
 
@@ -35,8 +35,10 @@ impl Handle {
     /// # Errors
     /// Fails if the process does not start.
     pub async fn start(socket: &Path, config: Config) -> Result<Self, ProcessError> {
-        let predecessors = Predecessors::of(launcher(socket));
-        predecessors.add_current().await;
+        let predecessors = Predecessors::with_current(launcher(socket)).map_err(|error| ProcessError::Start {
+            name: NAME,
+            detail: format!("failed to link the control socket {}: {error}", socket.display()),
+        })?;
         let process = gantry_daemon::Handle::start(&launcher(socket), config, ()).await?;
         Ok(Self { process, predecessors })
     }
@@ -73,6 +75,17 @@ impl Handle {
         let problems = self.process.call(&change).await;
         self.predecessors.apply(&change).await;
         problems
+    }
+
+    /// Returns whether a replaced process has missed an update.
+    #[must_use]
+    pub fn needs_resync(&self) -> bool {
+        self.predecessors.needs_resync()
+    }
+
+    /// Sends the whole configuration to the replaced processes that have missed an update and respond again.
+    pub async fn resync(&self, full: SnapshotDelta) {
+        self.predecessors.resync(&Request::Change(Box::new(full))).await;
     }
 
     /// Returns the metrics of the process since it started.

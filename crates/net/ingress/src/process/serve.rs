@@ -23,9 +23,6 @@ use crate::with_source;
 const ROUTING_TIMEOUT: Duration = Duration::from_secs(60);
 const _: () = assert!(BUFFERING_DRAIN_TIMEOUT.as_secs() < ROUTING_TIMEOUT.as_secs());
 
-/// How long a replaced process waits for its first update. The agent sends that at once, unless it has to restart first.
-const FIRST_UPDATE_TIMEOUT: Duration = Duration::from_secs(60);
-
 /// Interval between checks for remaining connections.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -52,7 +49,6 @@ pub async fn run(env: Arc<dyn Env>, confine: fn() -> std::io::Result<()>) -> Res
         ingress,
         certificates: Mutex::default(),
         shutdown: CancellationToken::new(),
-        updated: CancellationToken::new(),
         stopped: CancellationToken::new(),
     });
     tokio::spawn(limit_log());
@@ -84,8 +80,6 @@ struct Server {
     certificates: Mutex<Certificates>,
     /// Cancelled when the process is replaced or stopped.
     shutdown: CancellationToken,
-    /// Cancelled by the first update after that.
-    updated: CancellationToken,
     /// Cancelled when the agent stops the process.
     stopped: CancellationToken,
 }
@@ -98,6 +92,10 @@ impl Service for Server {
     async fn call(&self, request: Request) -> Result<Response, IngressError> {
         match request {
             Request::Change(change) => self.apply_delta(*change).await,
+            Request::Flush => {
+                drop(self.certificates.lock().await);
+                Ok(Response::Flushed)
+            }
             Request::Report => Ok(Response::Report(Box::new(self.ingress.report()))),
             Request::TakeResponses => Ok(Response::Counts(self.ingress.take_responses())),
             Request::TakeDemand => Ok(Response::Demand(self.ingress.take_demand())),
@@ -120,9 +118,6 @@ impl Service for Server {
 
 impl Server {
     async fn apply_delta(&self, change: SnapshotDelta) -> Result<Response, IngressError> {
-        if self.shutdown.is_cancelled() {
-            self.updated.cancel();
-        }
         let mut current = self.certificates.lock().await;
         let table = self.ingress.table().updated(change);
         let (certificates, mut problems) = current.updated(table.snapshot());
@@ -142,14 +137,9 @@ impl Server {
         drained.cancel();
     }
 
-    /// Completes [`ROUTING_TIMEOUT`] after the updates have ended.
+    /// Completes [`ROUTING_TIMEOUT`] after the agent has stopped the process. An agent that is absent may return at any time.
     async fn expire_routes(&self) {
-        let is_stopped = tokio::time::timeout(FIRST_UPDATE_TIMEOUT, self.stopped.cancelled())
-            .await
-            .is_ok();
-        if !is_stopped && self.updated.is_cancelled() {
-            self.stopped.cancelled().await;
-        }
+        self.stopped.cancelled().await;
         self.ingress.end_updates();
         tokio::time::sleep(ROUTING_TIMEOUT).await;
     }

@@ -13,6 +13,8 @@ use crate::stats::{Report, ResponseCounts};
 pub(super) enum Request {
     /// Applies a delta. The response is sent once it is in effect.
     Change(Box<SnapshotDelta>),
+    /// The response is sent once the deltas in progress are in effect.
+    Flush,
     Report,
     TakeResponses,
     TakeDemand,
@@ -27,6 +29,7 @@ pub(super) enum Request {
 pub(super) enum Response {
     /// Carries the errors that affect serving.
     Changed(Vec<String>),
+    Flushed,
     Report(Box<Report>),
     Counts(ResponseCounts),
     Demand(BTreeMap<ServiceId, Flow>),

@@ -22,6 +22,7 @@ mod signatures;
 mod suspend;
 mod undelete;
 mod updates;
+mod watchers;
 
 use std::collections::BTreeMap;
 

@@ -115,7 +115,7 @@ fn is_in_release(state: &State, namespace: &Name, digest: &str) -> bool {
 }
 
 /// Returns whether an image of the spec has been resolved to the digest.
-fn uses(spec: &ServiceSpec, digest: &str) -> bool {
+pub(crate) fn uses(spec: &ServiceSpec, digest: &str) -> bool {
     spec.images().any(|(_, used)| used.as_deref() == Some(digest))
 }
 

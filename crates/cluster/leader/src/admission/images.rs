@@ -2,13 +2,14 @@
 //! applied, or else after the pulls that are requested here (see `pulls`).
 
 use gantry_model::container::PullPolicy;
-use gantry_model::object::PendingImage;
+use gantry_model::object::{PendingImage, RolloutKind, Service};
 use gantry_model::resource::image_namespace;
 use gantry_model::spec::{Application, ContainerSpec, ServiceSpec};
 use gantry_model::{ApiError, ImageReference, Name, Timestamp};
 use gantry_scheduler::has_image_volume;
 use gantry_state::State;
 
+use super::update_cause::UpdateCause;
 use crate::image_access;
 
 /// Pins the images of `spec` to the digests that their references currently resolve to, and returns the images to pull.
@@ -73,6 +74,29 @@ pub fn pin(
 /// Only a change of the source document starts a rollout; scaling must not, even if a tag has moved.
 fn has_same_source(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     !new.source.is_empty() && old.source == new.source && old.restart_generation == new.restart_generation
+}
+
+/// Returns a warning if an applied Compose file brings back an image that the service's last rollout has rolled back.
+pub(super) fn undone_warning(
+    state: &State,
+    existing: &Service,
+    spec: &ServiceSpec,
+    cause: UpdateCause,
+) -> Option<String> {
+    let rollout = existing.rollout.as_deref()?;
+    if rollout.kind != RolloutKind::Rollback || cause != UpdateCause::Apply || !spec.source.is_empty() {
+        return None;
+    }
+    let undone = state.revision_of(existing.id, rollout.from)?;
+    let (image, _) = spec.images().find(|(_, digest)| {
+        digest.as_deref().is_some_and(|digest| {
+            image_access::uses(&undone.spec, digest) && !image_access::uses(&existing.spec, digest)
+        })
+    })?;
+    Some(format!(
+        "image {image} is the same as in revision {}, which was rolled back; to deploy another, change the image, or rebuild it with --build",
+        undone.number
+    ))
 }
 
 /// Describes a pull as a detail of a change.

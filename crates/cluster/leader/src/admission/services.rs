@@ -386,6 +386,7 @@ impl<'a> Update<'a> {
         }
         retain_exposure(builder.state, existing, &mut service);
         let public = diff::concealed(&existing.spec, &service.spec, &self.details);
+        let undone = images::undone_warning(builder.state, existing, &service.spec, self.cause);
         if self.action == Action::Update {
             let lines: Vec<String> = public.iter().map(ToString::to_string).collect();
             builder.record(service.reference(), EventKind::Updated, lines.join(", "));
@@ -398,6 +399,7 @@ impl<'a> Update<'a> {
                 self.details
             },
             rollout: self.rollout,
+            warnings: undone.into_iter().map(Into::into).collect(),
             ..Change::new(self.action, "service", &existing.name)
         });
         // A change in place, such as scaling, does not create the revision.

@@ -481,3 +481,24 @@ fn an_issued_certificate_is_no_change_of_a_release_and_survives_a_rollback() {
         assert_eq!(served.expect("it has a certificate").bundle(), b"3");
     }
 }
+
+#[test]
+fn applying_an_image_that_was_rolled_back_is_a_warning() {
+    let mut cluster = Cluster::new();
+    let project = application(&[("web", spec())]);
+    for digit in ["7", "8"] {
+        cluster.rebuild(&digest(digit));
+        cluster.release(&project);
+    }
+    cluster.restore(&request()).unwrap();
+    for (digit, warns) in [("8", true), ("9", false)] {
+        cluster.rebuild(&digest(digit));
+        let decision = admission::apply(&cluster.state, &cluster.env, &project, false).unwrap();
+        let warnings = decision.warnings().concat();
+        assert_eq!(
+            warnings.contains("revision 2, which was rolled back"),
+            warns,
+            "{warnings}"
+        );
+    }
+}

@@ -417,6 +417,11 @@ impl Step {
         self.is_new
     }
 
+    /// Returns the name of the image, as the services have it.
+    pub fn image(&self) -> &str {
+        &self.image
+    }
+
     /// Describes the step, for example `build shop-web for web (not in the cluster)`.
     pub fn line(&self, is_in_progress: bool) -> String {
         let verb = if is_in_progress { "building" } else { "build" };

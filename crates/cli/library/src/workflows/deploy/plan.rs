@@ -3,8 +3,10 @@
 use gantry_client::Client;
 use gantry_model::{ByteSize, DurationMs, Name, plural};
 use gantry_proto::Convert;
+use gantry_proto::api::change::Action;
 use gantry_proto::api::{
-    Headroom, NodeRemovalImpact, PlanReply, PlanRequest, PlannedMove, PlannedPlacement, PlannedVolumeMove,
+    Change, ChangeDetail, Headroom, Kind, NodeRemovalImpact, PlanReply, PlanRequest, PlannedMove, PlannedPlacement,
+    PlannedVolumeMove,
 };
 use serde_json::{Value, json};
 
@@ -33,7 +35,14 @@ pub async fn preview(global: &Global, prepared: Prepared, mut request: PlanReque
     }
     request.application = Some(application.to_proto());
     let removes_nodes = !request.without_nodes.is_empty();
-    let reply = client.cluster().plan(&request).await?;
+    let mut reply = client.cluster().plan(&request).await?;
+    for step in &steps {
+        for (name, spec) in &application.services {
+            if spec.uses_image(step.image()) {
+                mark_rebuilt(&mut reply.changes, name.as_str(), step.image());
+            }
+        }
+    }
     let namespace = application.namespace.to_string();
     let placements: Vec<Value> = reply.placements.iter().map(placement_json).collect();
     let json = json!({
@@ -52,6 +61,19 @@ pub async fn preview(global: &Global, prepared: Prepared, mut request: PlanReque
         }
         text
     })
+}
+
+/// Adds a build to the change of an existing service. The cluster has planned with the previous build.
+fn mark_rebuilt(changes: &mut [Change], service: &str, image: &str) {
+    for change in changes {
+        if change.kind() == Kind::Service && change.name == service && change.action() != Action::Create {
+            change.set_action(Action::Update);
+            change.details.push(ChangeDetail {
+                text: format!("rollout if the build changes image {image}"),
+                ..ChangeDetail::default()
+            });
+        }
+    }
 }
 
 /// Returns which volumes a drain of these nodes leaves behind and what their services start on, how much data it copies, and
@@ -287,9 +309,6 @@ pub fn impacts_text(impacts: &[NodeRemovalImpact]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use gantry_proto::api::Change;
-    use gantry_proto::api::change::Action;
-
     use super::*;
 
     #[test]
@@ -379,5 +398,20 @@ shop/web   2             1               2 would lose their volume data; no suit
 ";
         assert_eq!(impacts_text(&[impact]), expected);
         assert_eq!(impacts_text(&[]), "no replicas would be affected\n");
+    }
+
+    #[test]
+    fn rebuilt_service_is_not_reported_as_unchanged() {
+        let mut changes = ["db", "web"].map(|name| Change {
+            action: Action::Unchanged.into(),
+            kind: Kind::Service.into(),
+            name: name.to_string(),
+            ..Change::default()
+        });
+        mark_rebuilt(&mut changes, "web", "shop-web");
+        assert_eq!(
+            changes_text("shop", &changes, ""),
+            "= service shop/db (unchanged)\n~ service shop/web\n    rollout if the build changes image shop-web\n"
+        );
     }
 }

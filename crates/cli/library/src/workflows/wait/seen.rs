@@ -1,6 +1,7 @@
 //! A service as last received, and the leader's verdicts on it, which all goals share.
 
 use gantry_model::object::{ConditionKind, ConditionReason, Rollout, Service, ServiceCondition, ServiceStatus};
+use gantry_reconcile::MONITORING_CLAUSE;
 
 use super::display::Progress;
 
@@ -105,6 +106,18 @@ impl Seen {
     pub(super) fn working(&self, text: &'static str) -> Progress {
         let summary = self.status.as_ref().map(|status| status.summary.to_string());
         Progress::Working(text, summary.unwrap_or_default())
+    }
+
+    /// Like [`Self::working`], for a command that does not wait for the monitor period and so must not announce it.
+    pub(super) fn starting(&self, text: &'static str) -> Progress {
+        let clauses = self
+            .status
+            .iter()
+            .flat_map(|status| status.summary.as_str().split("; "));
+        let shown: Vec<&str> = clauses
+            .filter(|clause| !clause.starts_with(MONITORING_CLAUSE))
+            .collect();
+        Progress::Working(text, shown.join("; "))
     }
 
     pub(super) fn degraded(&self) -> Option<&ServiceCondition> {

@@ -173,7 +173,7 @@ impl View {
         };
         match replicas.find(is_unhealthy) {
             Some(replica) if goal == Goal::Ready => Progress::Failed(format!("{} is unhealthy", replica.name())),
-            Some(_) | None => seen.working(if has_started { "Waiting" } else { "Starting" }),
+            Some(_) | None => seen.starting(if has_started { "Waiting" } else { "Starting" }),
         }
     }
 
@@ -316,7 +316,7 @@ impl View {
         let seen = self.services.get(name);
         seen.map_or_else(
             || Progress::Working("Waiting", String::new()),
-            |seen| seen.working("Waiting"),
+            |seen| seen.starting("Waiting"),
         )
     }
 
@@ -522,5 +522,29 @@ mod tests {
             let found = progress(&[&[first][..], others].concat());
             assert_eq!(found == Progress::Done("Started"), is_done, "{others:?}: {found:?}");
         }
+    }
+
+    #[test]
+    fn monitor_period_is_shown_only_by_a_wait_that_includes_it() {
+        let current = service(&json!({}));
+        let summary = format!("1/1 ready; {} 5s", gantry_reconcile::MONITORING_CLAUSE);
+        let status = json!({
+            "service": current.id, "observed_generation": current.generation(), "observed_revision": 1, "summary": summary,
+            "replicas": gantry_model::object::ReplicaCounts::default(), "conditions": [],
+        });
+        let mut view = View::default();
+        view.set_service(current, Some(from_value(status).expect("a status")), false);
+        assert_eq!(
+            view.waiting(&web()),
+            Progress::Working("Waiting", "1/1 ready".to_string())
+        );
+        assert_eq!(
+            view.progress(&web(), Goal::Ready),
+            Progress::Working("Starting", "1/1 ready".to_string())
+        );
+        assert_eq!(
+            view.progress(&web(), Goal::Converged),
+            Progress::Working("Waiting", summary)
+        );
     }
 }

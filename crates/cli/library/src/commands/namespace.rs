@@ -6,9 +6,9 @@ use gantry_client::Client;
 use gantry_env::{Env, System};
 use gantry_model::net::AddressRange;
 use gantry_model::resource::{
-    ANNOTATION_PRIVILEGED_FOR, Isolation, Kind, NamespaceSpec, PodSecurityLevel, Quota, Resource, Spec,
+    ANNOTATION_PRIVILEGED_FOR, Isolation, Kind, Measure, NamespaceSpec, PodSecurityLevel, Quota, Resource, Spec,
 };
-use gantry_model::spec::{Constraint, ConstraintKey, ConstraintOp, HostPattern, PolicyPorts};
+use gantry_model::spec::{Constraint, ConstraintKey, ConstraintOp, HostPattern, PolicyPorts, ServiceSpec};
 use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, Name};
 use gantry_proto::api::{self, NamespaceSummary};
 
@@ -212,6 +212,33 @@ impl UpdateArgs {
     }
 }
 
+/// Returns a warning if a service lacks the limit that a quota counts. `key` is the Compose key of that limit.
+fn unlimited_warning(object: &str, spec: &ServiceSpec, measure: &Measure, key: &str) -> Option<String> {
+    let is_unlimited = !measure.unspecified(spec).is_empty();
+    is_unlimited
+        .then(|| format!("{object} lacks {measure}, so the quota cannot count it and it cannot scale up; set {key}"))
+}
+
+/// Warns of the existing services that the quotas of an update cannot count.
+async fn warn_of_unlimited_services(client: &Client, args: &UpdateArgs) {
+    let quotas = [
+        args.max_cpus.map(|_| (Measure::cpu_limits(), "cpus")),
+        args.max_memory.map(|_| (Measure::memory_limits(), "mem_limit")),
+    ];
+    for (measure, key) in quotas.into_iter().flatten() {
+        // The update has succeeded, and a custom role need not allow listing services.
+        let services = client.services(args.name.as_str()).await.unwrap_or_default();
+        for service in services
+            .iter()
+            .filter(|service| !service.deleting && service.job.ended.is_none())
+        {
+            if let Some(warning) = unlimited_warning(&service.object(), &service.spec, &measure, key) {
+                crate::output::warn(&warning);
+            }
+        }
+    }
+}
+
 /// Runs a `gantry namespace` subcommand.
 pub async fn run(global: &Global, command: Command) -> Outcome {
     match command {
@@ -266,6 +293,7 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
     for warning in args.unknown_names(&client).await? {
         crate::output::warn(&warning);
     }
+    warn_of_unlimited_services(&client, args).await;
     if resource.isolation().is_some_and(|isolation| isolation.nodes.is_empty()) {
         crate::output::note(&format!(
             "warning: namespace {} has no node, so nothing of it can run; give it one with --add-node",
@@ -389,4 +417,24 @@ async fn list(global: &Global) -> Outcome {
         table.push(name, cells, json);
     }
     global.print_list(&table, "no namespaces found; create one with `gantry apply`")
+}
+
+#[cfg(test)]
+mod tests {
+    use gantry_model::spec::ContainerSpec;
+
+    use super::*;
+
+    #[test]
+    fn memory_quota_warns_only_of_a_service_without_a_limit() {
+        for limit in [None, Some(ByteSize::mib(64))] {
+            let mut spec = ServiceSpec {
+                template: ContainerSpec::default().into(),
+                ..ServiceSpec::default()
+            };
+            spec.template.first_mut().resources.memory_limit = limit;
+            let warning = unlimited_warning("service shop/web", &spec, &Measure::memory_limits(), "mem_limit");
+            assert_eq!(warning.is_some(), limit.is_none());
+        }
+    }
 }

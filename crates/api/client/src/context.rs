@@ -269,8 +269,23 @@ fn missing(dir: &Path) -> ApiError {
     if dir == default_read_dir() && Path::new(DEV_CONTEXT_DIR).exists() {
         return error.hint("the cluster of `gantry dev` is stopped; start it again with `sudo gantry dev`");
     }
-    error.hint(
-        "run a cluster on this machine with `sudo gantry dev`, create one with `gantry cluster init --ssh USER@HOST`, \
+    let contexts = named::all().into_iter().filter(|(_, dir)| Identity::exists(dir));
+    let names: Vec<String> = contexts.map(|(name, _)| name).collect();
+    error.hint(missing_hint(&names))
+}
+
+/// Returns the remedy for a context without an identity, given the names of the contexts that have one.
+fn missing_hint(contexts: &[String]) -> String {
+    let others = match contexts {
+        [] => String::new(),
+        [name] => format!("your only context is {name}: select it with `gantry context use {name}`; otherwise "),
+        names => format!(
+            "your contexts are {}: select one with `gantry context use NAME`; otherwise ",
+            names.join(", ")
+        ),
+    };
+    format!(
+        "{others}run a cluster on this machine with `sudo gantry dev`, create one with `gantry cluster init --ssh USER@HOST`, \
          join one with `gantry cluster join --token-file FILE HOST:PORT`, or select another context with --context",
     )
 }
@@ -347,5 +362,13 @@ mod tests {
             !Context::is_stale(&config, later),
             "explicit servers disable the refresh"
         );
+    }
+
+    #[test]
+    fn missing_identity_names_the_existing_contexts() {
+        let names = ["alice", "prod"].map(String::from);
+        assert!(missing_hint(&[]).starts_with("run a cluster"));
+        assert!(missing_hint(&names[..1]).contains("`gantry context use alice`"));
+        assert!(missing_hint(&names).contains("alice, prod"));
     }
 }

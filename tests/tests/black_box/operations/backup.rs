@@ -41,6 +41,13 @@ fn apply(cluster: &Cluster, services: &[&str]) {
     let _ = cluster.gantry(&["apply", "-f", &path]).ok();
 }
 
+/// Like [`apply`], with a command that waits and must say why.
+fn up_while_paused(cluster: &Cluster, services: &[&str]) {
+    let path = cluster.manifest("shop.yaml", &format!("{MANIFEST}{}", services.concat()));
+    let up = cluster.gantry(&["compose", "-f", &path, "up", "-d", "--wait-timeout", "6"]);
+    assert!(up.err.contains("the cluster is paused: "), "{up:?}");
+}
+
 /// Runs a script on a host, in the cluster's directory and with its context. Returns its standard error if it fails.
 fn shell(cluster: &Cluster, host: &str, code: &str) -> Result<String, String> {
     let script = format!(
@@ -142,7 +149,7 @@ fn a_backup_is_restored_at_a_new_address_under_nodes_that_are_ahead() {
         before,
         "nothing changes before the confirmation"
     );
-    apply(&cluster, &[DATABASE, LATE]);
+    up_while_paused(&cluster, &[DATABASE, LATE]);
     shell(&cluster, "h4", &resume).expect("the cluster resumes");
     until_starts(&cluster, "db", 3);
     until_starts(&cluster, "late", 2);

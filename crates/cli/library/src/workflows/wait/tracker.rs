@@ -9,7 +9,7 @@ use gantry_env::{Env, System};
 use gantry_model::object::{ConditionReason, Replica, Service, ServiceStatus};
 use gantry_model::phase::Desired;
 use gantry_model::{ApiError, DurationMs, ErrorCode, Name};
-use gantry_proto::api::ExplainRequest;
+use gantry_proto::api::{Empty, ExplainRequest};
 use tokio::time::sleep;
 
 use super::display::{Display, FRAME, Progress};
@@ -21,6 +21,9 @@ use crate::output;
 use crate::output::progress::{Mode, StatusLines};
 use crate::workflows::report::{Failed, Incident, with_context};
 use crate::workflows::services::awaits_promotion;
+
+/// How long a wait lasts before it asks whether the cluster is paused, and the timeout of that request. Most waits end sooner.
+const PAUSE_CHECK_DELAY: DurationMs = DurationMs(2000);
 
 /// The exit of a container that was not asked to stop.
 #[derive(Debug)]
@@ -299,6 +302,14 @@ struct Wait<'a> {
     /// The result of the last check.
     progress: BTreeMap<Name, Progress>,
     output: Output,
+    /// Says why a restored cluster schedules nothing, if that is so.
+    pause: Option<String>,
+    /// When to update `pause`, on the monotonic clock; `None` once the cluster is not known to be paused.
+    pause_check_at: Option<DurationMs>,
+}
+
+fn next_pause_check() -> DurationMs {
+    DurationMs(System.monotonic().0 + PAUSE_CHECK_DELAY.0)
 }
 
 impl<'a> Wait<'a> {
@@ -316,6 +327,8 @@ impl<'a> Wait<'a> {
             goal,
             progress: BTreeMap::new(),
             output,
+            pause: None,
+            pause_check_at: Some(next_pause_check()),
         }
     }
 
@@ -345,13 +358,35 @@ impl<'a> Wait<'a> {
         }
     }
 
+    /// Gives the pause of a restored cluster as the reason of each waiting service. Their statuses do not mention it.
+    async fn explain_pause(&mut self) {
+        if self.pause_check_at.is_some_and(|due| due <= System.monotonic()) {
+            let request = async { self.tracker.client.cluster().cluster_status(&Empty {}).await.ok() };
+            let status = tokio::time::timeout(PAUSE_CHECK_DELAY.to_std(), Box::pin(request))
+                .await
+                .ok()
+                .flatten();
+            let paused = status.filter(|status| !status.recovery_hold.is_empty());
+            self.pause = paused.map(|status| format!("the cluster is paused: {}", status.recovery_hold));
+            self.pause_check_at = self.pause.is_some().then(next_pause_check);
+        }
+        let Some(pause) = &self.pause else { return };
+        for progress in self.progress.values_mut() {
+            if let Progress::Working(_, details) = progress {
+                details.clone_from(pause);
+            }
+        }
+    }
+
     fn show(&mut self, verdict: Verdict) {
         match &mut self.output {
             // The report decides which services to mark as failed.
             Output::Compose(_) if verdict == Verdict::Failed => {}
             Output::Compose(display) => display.show(&self.progress, verdict == Verdict::Reached),
             Output::Summaries(lines) => {
-                if let Some(summaries) = self.tracker.view.summaries(self.progress.keys()) {
+                if let Some(pause) = self.pause.as_ref().filter(|_| verdict == Verdict::Pending) {
+                    lines.show(std::slice::from_ref(pause));
+                } else if let Some(summaries) = self.tracker.view.summaries(self.progress.keys()) {
                     lines.show(&summaries);
                 }
             }
@@ -441,6 +476,9 @@ impl Subject for Wait<'_> {
             self.progress = self.tracker.confirm(names, self.goal, &self.progress).await?;
         }
         let verdict = self.verdict();
+        if verdict == Verdict::Pending {
+            self.explain_pause().await;
+        }
         self.show(verdict);
         Ok(verdict)
     }
@@ -451,6 +489,7 @@ impl Subject for Wait<'_> {
         tokio::select! {
             changed = self.tracker.changed() => changed,
             () = sleep(FRAME.to_std()), if depends_on_time => Ok(()),
+            () = sleep(PAUSE_CHECK_DELAY.to_std()), if self.pause_check_at.is_some() => Ok(()),
         }
     }
 

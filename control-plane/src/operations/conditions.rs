@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_model::csi::TAINT_OUT_OF_SERVICE;
 use gantry_model::object::{Node, NodeCondition, NodeStatus, Service};
 use gantry_model::spec::Mode;
-use gantry_model::{Hint, NodeId, Remedy, hint};
+use gantry_model::{DurationMs, Hint, NodeId, Remedy, Timestamp, hint};
 use gantry_proto::Convert;
 use gantry_proto::api::ExplainReply;
 use gantry_state::State;
@@ -102,6 +102,25 @@ pub fn add_for_node(reply: &mut ExplainReply, node: &Node) {
     if let Some(first) = conditions.first() {
         set_hint(reply, hint(first, &node.name));
     }
+}
+
+/// Puts first why a node is down, unless a condition already says that it was shut down.
+pub fn add_for_down_node(reply: &mut ExplainReply, node: &Node, now: Timestamp) {
+    if node.status != NodeStatus::Down || node.was_shut_down() {
+        return;
+    }
+    let name = node.name.as_str();
+    let elapsed = DurationMs::secs(now.since(node.status_since).to_std().as_secs());
+    let causes = "the machine is off, its agent has stopped, or it cannot reach the servers";
+    reply.reasons.insert(
+        0,
+        format!("marked down {elapsed} ago, because it sends no heartbeats: {causes}"),
+    );
+    let hint = hint!(
+        "read `journalctl -u gantry-agent` on {name}; if it is off for good, run {}",
+        Remedy::remove_node(name)
+    );
+    set_hint(reply, hint);
 }
 
 /// Describes a condition and its effect.

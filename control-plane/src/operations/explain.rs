@@ -334,6 +334,10 @@ fn explain_node(context: &Context, state: &State, node: &Node) -> ExplainReply {
         .reasons
         .splice(0..0, reasons.map(|message| format!("quarantined {message}")));
     conditions::add_for_node(&mut reply, node);
+    // Clients count the reasons of a drain as the replicas that remain.
+    if node.availability != Availability::Drain {
+        conditions::add_for_down_node(&mut reply, node, context.env.now());
+    }
     reply
 }
 
@@ -435,5 +439,18 @@ mod tests {
         assert_eq!(slot(Target::Service(service)), Some(Slot::Index(2)));
         assert_eq!(slot(Target::Replica(ReplicaId(2))), Some(Slot::Index(2)));
         assert_eq!(slot(Target::Replica(ReplicaId(1))), Some(Slot::Index(0)));
+    }
+
+    #[test]
+    fn down_node_has_a_reason_and_a_remedy() {
+        let state = with_pending_replica(ServiceId(5), 2, Timestamp(1));
+        let mut node = Node::clone(state.node(NodeId(1)).expect("it exists"));
+        let mut reply = ExplainReply::default();
+        conditions::add_for_down_node(&mut reply, &node, Timestamp(90_500));
+        assert!(reply.reasons.is_empty());
+        node.status = NodeStatus::Down;
+        conditions::add_for_down_node(&mut reply, &node, Timestamp(90_500));
+        assert!(reply.reasons[0].contains("1m30s ago, because it sends no heartbeats"));
+        assert!(reply.hint.contains("journalctl"));
     }
 }

@@ -123,8 +123,11 @@ pub fn restart_if_upgrading(shutdown: &CancellationToken) -> std::io::Result<()>
 }
 
 /// Noisy log targets and their maximum levels, which apply unless the filter names them.
-const NOISY_TARGETS: [(&str, &str); 4] = [
+const NOISY_TARGETS: [(&str, &str); 6] = [
     ("openraft", "error"),
+    // These log an error for each call that a clean stop interrupts. The caller gets that error too, and Raft's core logs a fatal one.
+    ("openraft::raft::raft_inner", "off"),
+    ("openraft::raft::stream_append", "off"),
     ("h2", "info"),
     ("hyper_util", "info"),
     ("rustls", "info"),
@@ -251,7 +254,8 @@ mod tests {
     fn noisy_targets_are_limited_unless_named() {
         assert_eq!(
             directives("info"),
-            "openraft=error,h2=info,hyper_util=info,rustls=info,info"
+            "openraft=error,openraft::raft::raft_inner=off,openraft::raft::stream_append=off,\
+             h2=info,hyper_util=info,rustls=info,info"
         );
         assert!(!directives("openraft=debug").contains("openraft=error"));
     }

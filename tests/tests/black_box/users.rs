@@ -234,6 +234,8 @@ fn editor_deploys_operates_and_deletes_an_application() {
     );
     assert_eq!(alice.run("exec -n team api -- cat /built").ok(), "built\n");
     assert!(admin(&cluster, "image ls").ok().contains("gantry.local/team/"));
+    let planned = admin(&cluster, &format!("plan -f {manifest}")).ok();
+    assert!(planned.contains("= service team/api (unchanged)"), "{planned}");
     until("the log has a line", || {
         let logs = alice.run("logs -n team web").ok();
         if logs.contains("started") { Ok(()) } else { Err(logs) }

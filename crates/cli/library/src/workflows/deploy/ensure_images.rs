@@ -231,7 +231,7 @@ fn confine_to_namespace(
 }
 
 /// Returns the name of an image in a namespace. An invalid reference is left for the build to report.
-fn in_namespace(image: &str, namespace: &Name) -> String {
+pub(super) fn in_namespace(image: &str, namespace: &Name) -> String {
     match image.parse::<ImageReference>() {
         Ok(reference) if image_namespace(image) != Some(namespace.as_str()) => {
             let path = reference.repository();

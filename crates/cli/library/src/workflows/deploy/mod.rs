@@ -1,6 +1,7 @@
 //! Deploys an application with its images and project files, and deletes services.
 
 pub mod binds;
+mod deployed_builds;
 pub mod ensure_images;
 mod linked_directory;
 pub mod plan;
@@ -42,7 +43,10 @@ pub async fn prepare(global: &Global, manifest: Manifest, image_args: ImageArgs)
     let client = Client::open(global).await?;
     linked_directory::warn(&client, application.namespace.as_str(), &project.directory).await;
     let known = ensure_images::localize(&client, &mut application, &mut images, image_args).await?;
-    let steps = ensure_images::plan(&mut application, &images, &known, image_args)?;
+    let mut steps = ensure_images::plan(&mut application, &images, &known, image_args)?;
+    if deployed_builds::keep(&client, &mut application, &images, &known, image_args).await? {
+        ensure_images::retain_needed(&mut steps, &application);
+    }
     let mut logins = ensure_images::add_credentials(&client, &mut application, &known, image_args).await?;
     logins.extend(shared_data::copy(&client, &mut application).await?);
     let binds = binds::resolve(global, &client, &mut application, &project).await?;

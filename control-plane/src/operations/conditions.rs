@@ -104,7 +104,7 @@ pub fn add_for_node(reply: &mut ExplainReply, node: &Node) {
     }
 }
 
-/// Puts first why a node is down, unless a condition already says that it was shut down.
+/// Puts first why a node is down, unless a condition already reports that it was shut down.
 pub fn add_for_down_node(reply: &mut ExplainReply, node: &Node, now: Timestamp) {
     if node.status != NodeStatus::Down || node.was_shut_down() {
         return;

@@ -302,7 +302,7 @@ struct Wait<'a> {
     /// The result of the last check.
     progress: BTreeMap<Name, Progress>,
     output: Output,
-    /// Says why a restored cluster schedules nothing, if that is so.
+    /// Why a restored cluster schedules nothing, if that is so.
     pause: Option<String>,
     /// When to update `pause`, on the monotonic clock; `None` once the cluster is not known to be paused.
     pause_check_at: Option<DurationMs>,

@@ -584,3 +584,28 @@ fn later_namespace_does_not_share_a_network_by_accident() {
     let unused = cluster.checked(&attached("shop_eu", "front"), ADMIN);
     unused.expect("it is unused");
 }
+
+#[test]
+fn an_editors_build_gets_host_access_only_with_an_explicit_level() {
+    let image = "gantry.local/shop/web:latest";
+    let mut cluster = Cluster::new();
+    let mut tag = gantry_model::object::TagRecord::clone(cluster.state.tag(IMAGE).unwrap());
+    tag.reference = image.to_string();
+    cluster.commit(&Transaction::new(
+        Timestamp(1),
+        vec![Op::put(gantry_state::Object::Tag(tag))],
+    ));
+    let mut web = spec();
+    web.template.first_mut().spec.image = image.to_string();
+    let options = web.image_pull.images.entry(image.to_string()).or_default();
+    options.policy = gantry_model::container::PullPolicy::Build;
+    cluster.write("web", web.clone(), EDITOR).unwrap();
+    web.host_network = true;
+    assert_fails(
+        cluster.write("web", web.clone(), ADMIN),
+        ErrorCode::Denied,
+        "an editor may have built",
+    );
+    cluster.configure(Some(PodSecurityLevel::Privileged));
+    cluster.write("web", web, ADMIN).unwrap();
+}

@@ -19,11 +19,12 @@
 use std::collections::BTreeMap;
 
 use gantry_env::Env;
+use gantry_model::container::PullPolicy;
 use gantry_model::event::EventKind;
 use gantry_model::limits::truncate;
 use gantry_model::object::{Service, VolumeRecord};
 use gantry_model::resource::{
-    ANNOTATION_PRIVILEGED_FOR, Kind, NamespaceSpec, PodSecurityLevel, Resource, ResourceKey, Spec,
+    ANNOTATION_PRIVILEGED_FOR, Kind, NamespaceSpec, PodSecurityLevel, Resource, ResourceKey, Spec, image_namespace,
 };
 use gantry_model::spec::ServiceSpec;
 use gantry_model::{ApiError, Name, ObjectKind, ObjectRef};
@@ -239,6 +240,24 @@ pub(super) fn gains_host_access(state: &State, written: &Service) -> bool {
         && !state
             .service(written.id)
             .is_some_and(|stored| super::has_host_access(state, stored))
+}
+
+/// Denies new host access to a service with an editor's build, unless a user has set the level. The build may be that of a former
+/// editor, which an administrator's `up` has kept. Previews are exempt, because an administrator's builds are private there too.
+pub(super) fn check_private_builds(state: &State, service: &Service) -> Result<(), ApiError> {
+    let namespace = &service.namespace;
+    let found = service.spec.image_pull.images.iter().find(|(image, options)| {
+        options.policy == PullPolicy::Build && image_namespace(image) == Some(namespace.as_str())
+    });
+    let Some((image, _)) = found else { return Ok(()) };
+    let is_allowed = state
+        .resource(&namespace_key(namespace))
+        .is_some_and(|stored| stored.expiry().is_some() || (is_privileged(stored) && raised_for(stored).is_none()));
+    if is_allowed || !gains_host_access(state, service) {
+        return Ok(());
+    }
+    let reason = format!("cannot get host access with image '{image}', which an editor may have built");
+    Err(ApiError::denied(service.object(), reason).hint("pass --build to deploy your own build"))
 }
 
 /// Describes the first setting of a spec that gives access to the host.

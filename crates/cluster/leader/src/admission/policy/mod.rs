@@ -387,6 +387,7 @@ fn check_service(
     }
     claims::check(service)?;
     check_occupied_names(state, service)?;
+    level::check_private_builds(state, service)?;
     check_images(state, service)
 }
 

@@ -152,6 +152,19 @@ impl<'a> ScopedGateway<'a> {
             .collect();
         Self { claimant, hosts }
     }
+
+    /// Returns the host of the listener that an attachment names, also if a new hostname has just changed its native name.
+    fn host_of(&self, listener: &str) -> Option<&'a HostPattern> {
+        let host = self.hosts.get(listener).copied();
+        if host.is_some() || set_namespace(listener).is_some() {
+            return host;
+        }
+        let (_, host) = self
+            .hosts
+            .iter()
+            .find(|(name, _)| without_host(name) == without_host(listener))?;
+        Some(*host)
+    }
 }
 
 impl<'a> HostScope<'a> {
@@ -391,7 +404,7 @@ fn route_hosts<'a>(route: Claimant<'a>, gateway: &ScopedGateway<'a>) -> BTreeSet
             continue;
         }
         // If the gateway's listener has just been renamed, the route has yet to follow it. That of a set may have been refused.
-        let listener_host = gateway.hosts.get(attachment.listener.as_str()).copied();
+        let listener_host = gateway.host_of(&attachment.listener);
         if listener_host.is_none() && set_namespace(&attachment.listener).is_some() {
             continue;
         }
@@ -425,6 +438,12 @@ pub fn is_of(attachment: &Attachment, gateway: Claimant<'_>) -> bool {
 #[must_use]
 pub fn set_namespace(listener: &str) -> Option<&str> {
     listener.split_once('/').map(|(namespace, _)| namespace)
+}
+
+/// Returns the written name of a Gateway's listener, whose native name is `NAME@HOSTNAME` if it offers a hostname to other namespaces.
+#[must_use]
+pub fn without_host(listener: &str) -> &str {
+    listener.split_once('@').map_or(listener, |(name, _)| name)
 }
 
 /// A hostname of the Gateway API that is no DNS name.

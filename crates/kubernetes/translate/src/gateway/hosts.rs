@@ -3,7 +3,7 @@
 //! **Invariant:** a message names no other namespace.
 
 use gantry_leader::admission::hosts::{
-    ANNOTATION, Assignments, Holding, HostScope, intersects, is_of, narrower, set_namespace,
+    ANNOTATION, Assignments, Holding, HostScope, host_pattern, intersects, is_of, narrower, set_namespace, without_host,
 };
 use gantry_leader::admission::policy::names_machine;
 use gantry_leader::dispatch::listeners;
@@ -96,11 +96,13 @@ impl<'a> Hosts<'a> {
         self.conflict(reader, namespace, host, &rivals)
     }
 
-    /// Returns whether a stored route of the namespace already has the hostname on that listener.
+    /// Returns whether a stored route of the namespace already has the hostname on that listener. A new hostname of the listener cannot
+    /// widen an exact one, which is therefore kept.
     fn is_attached(&self, request: &Request<'_>, namespace: &str) -> bool {
+        let name = request.section.native_name.as_str();
         let is_here = |attachment: &Attachment| {
             self.native.is_some_and(|native| is_of(attachment, native))
-                && attachment.listener == request.section.native_name
+                && (attachment.listener == name || was_offered(&attachment.listener, name, request.written))
         };
         let mut same = self.state.claimants_of_host(request.written);
         same.any(|other| other.namespace.as_str() == namespace && other.attachments().iter().any(is_here))
@@ -190,6 +192,14 @@ impl<'a> Hosts<'a> {
         );
         Err(Failure::new("HostnameConflict", message))
     }
+}
+
+/// Returns whether `former` is an earlier native name of the listener `current`, under which that matched the exact hostname `written`.
+fn was_offered(former: &str, current: &str, written: &HostPattern) -> bool {
+    let (name, hostname) = former.split_once('@').unwrap_or((former, ""));
+    name == without_host(current)
+        && matches!(written, HostPattern::Exact(_))
+        && host_pattern(hostname).is_ok_and(|offered| offered.covers(written))
 }
 
 /// Fails for a wildcard that the namespace has not been given. It would get the requests for all unused hosts of the domain, and keep

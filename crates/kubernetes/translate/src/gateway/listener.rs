@@ -55,13 +55,18 @@ pub(super) struct Candidate {
 }
 
 /// Returns the name of a listener in the native gateway. A route keeps the hosts that it has on a listener of that name without another
-/// check, so the name of a set's listener includes its hostname: by changing that, an editor must not widen what was granted.
+/// check, so the name includes the hostname: changing that must not widen what was granted. The exception is a Gateway's listener for its
+/// own namespace, whose routes are not checked.
 fn native_name(owner: &Subject, listener: &Value) -> String {
     let name = listener.text("name");
-    match listener.text("hostname") {
-        _ if owner.kind == Type::Gateway => name.to_string(),
-        "" => format!("{}/{}/{name}", owner.namespace, owner.name),
-        hostname => format!("{}/{}/{name}/{hostname}", owner.namespace, owner.name),
+    let hostname = listener.text("hostname");
+    let is_shared = matches!(listener.text("allowedRoutes.namespaces.from"), "All" | "Selector");
+    let has_host = host_pattern(hostname).is_ok_and(|host| host != HostPattern::Any);
+    match owner.kind {
+        Type::Gateway if is_shared && has_host => format!("{name}@{hostname}"),
+        Type::Gateway => name.to_string(),
+        _ if hostname.is_empty() => format!("{}/{}/{name}", owner.namespace, owner.name),
+        _ => format!("{}/{}/{name}/{hostname}", owner.namespace, owner.name),
     }
 }
 
@@ -108,9 +113,11 @@ impl Candidate {
         if native.port == 0 || self.section.name.is_empty() {
             return Err(unsupported("a listener needs a name and a port".to_string()));
         }
-        // The native names of a set's listeners have slashes. A CRD without its pattern must not let a listener pose as another.
-        if self.section.name.contains('/') {
-            return Err(unsupported("the name of a listener must not contain '/'".to_string()));
+        // These separate the parts of native names. A CRD without its pattern must not let a listener pose as another.
+        if self.section.name.contains(['/', '@']) {
+            return Err(unsupported(
+                "the name of a listener must not contain '/' or '@'".to_string(),
+            ));
         }
         if !matches!(protocol, ListenerProtocol::Tcp | ListenerProtocol::Udp) {
             native.host = host_pattern(listener.text("hostname")).map_err(|error| unsupported(error.to_string()))?;

@@ -1,6 +1,7 @@
 //! Finds the routes and listeners that are not served as they are written. What is refused leaves no native rule, so only their status has the reason.
 
 use gantry_kube_objects::Json;
+use gantry_leader::admission::hosts::without_host;
 use gantry_model::resource::{Kind, ResourceKey};
 use gantry_model::spec::HostPattern;
 use gantry_state::{Claimant, State};
@@ -40,12 +41,12 @@ pub fn unattached_routes(state: &State) -> Vec<UnattachedRoute> {
 #[must_use]
 pub fn listener_failure<'a>(state: &State, gateway: Claimant<'a>, listener: &'a str) -> Option<(&'a str, String)> {
     let (kind, namespace, owner, name) = match listener.split('/').collect::<Vec<_>>()[..] {
-        [namespace, set, name] => (Type::ListenerSet, namespace, set, name),
+        [namespace, set, name, ..] => (Type::ListenerSet, namespace, set, name),
         _ => (
             Type::Gateway,
             gateway.namespace.as_str(),
             gateway.name.as_str(),
-            listener,
+            without_host(listener),
         ),
     };
     let document = Subject::new(kind, namespace, owner).load(state)?;

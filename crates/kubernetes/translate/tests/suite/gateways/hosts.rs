@@ -428,3 +428,22 @@ fn an_editor_gets_a_wildcard_only_if_the_gateway_assigns_it() {
     cluster.set_spec("HTTPRoute/team/b", spec);
     assert_eq!(verdict(&cluster, "HTTPRoute/team/b"), NOT_ALLOWED);
 }
+
+#[test]
+fn the_routes_of_a_gateway_are_checked_again_when_its_listener_is_widened() {
+    for wider in ["hostname: '*.test', ", ""] {
+        let mut cluster = shared("hostname: '*.shop.test', ");
+        assert!(ingress(&mut cluster, "team/site", "team.test"));
+        assert_eq!(attach(&mut cluster, "shop/wide", "'*.test'"), SERVED);
+        assert_eq!(attach(&mut cluster, "shop/exact", "a.shop.test"), SERVED);
+
+        set_gateway(
+            &mut cluster,
+            &format!("listeners: [{{name: http, port: 80, {wider}{ALL}}}]"),
+        );
+        assert_eq!(verdict(&cluster, "HTTPRoute/shop/wide"), CONFLICT, "{wider}");
+        assert_eq!(native_route(&cluster, "shop", "httproute_wide"), None);
+        let kept = native_route(&cluster, "shop", "httproute_exact").unwrap();
+        assert_eq!(kept.attachments[0].listener, edge(&cluster).listeners[0].name);
+    }
+}

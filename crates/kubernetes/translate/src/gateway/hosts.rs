@@ -5,8 +5,9 @@
 use gantry_leader::admission::hosts::{
     ANNOTATION, Assignments, Holding, HostScope, host_pattern, intersects, is_of, narrower, set_namespace, without_host,
 };
-use gantry_leader::admission::policy::names_machine;
+use gantry_leader::admission::policy::{names_machine, preview_hosts};
 use gantry_leader::dispatch::listeners;
+use gantry_model::Name;
 use gantry_model::resource::Attachment;
 use gantry_model::spec::HostPattern;
 use gantry_state::{Claimant, Source, State};
@@ -117,11 +118,17 @@ impl<'a> Hosts<'a> {
     ) -> Result<(), Failure> {
         let host = &listener.section.host;
         let namespace = set.namespace.as_str();
-        if set.namespace == self.gateway.namespace || *host == HostPattern::Any {
+        if *host == HostPattern::Any {
             return Ok(());
         }
         let mut stored = self.native.into_iter().flat_map(listeners);
         let is_kept = stored.any(|stored| stored.host == *host && set_namespace(&stored.name) == Some(namespace));
+        if !is_kept {
+            check_preview(self.state, namespace, host)?;
+        }
+        if set.namespace == self.gateway.namespace {
+            return Ok(());
+        }
         if !is_kept {
             check_not_given(reader, namespace, host)?;
         }
@@ -200,6 +207,19 @@ fn was_offered(former: &str, current: &str, written: &HostPattern) -> bool {
     name == without_host(current)
         && matches!(written, HostPattern::Exact(_))
         && host_pattern(hostname).is_ok_and(|offered| offered.covers(written))
+}
+
+/// Fails if the namespace is a preview to which the host does not belong.
+fn check_preview(state: &State, namespace: &str, host: &HostPattern) -> Result<(), Failure> {
+    let hosts = Name::new(namespace).ok().and_then(|name| preview_hosts(state, &name));
+    if hosts.is_none_or(|hosts| hosts.iter().any(|own| own.covers(host))) {
+        return Ok(());
+    }
+    let message = format!(
+        "hostname {} does not belong to preview {namespace}: use its name under the domain of its CI rule",
+        as_written(host)
+    );
+    Err(Failure::new(NOT_ALLOWED, message))
 }
 
 /// Fails for a wildcard that the namespace has not been given. It would get the requests for all unused hosts of the domain, and keep

@@ -11,7 +11,7 @@ use gantry_model::{ApiError, DurationMs, Name, Timestamp};
 use gantry_state::Object;
 use serde_json::{from_value, json};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, assert_refused};
 
 const HOUR: DurationMs = DurationMs::secs(3600);
 
@@ -38,6 +38,17 @@ fn stored(cluster: &Cluster, namespace: &str) -> Resource {
         .state()
         .resource(&ResourceKey::new(Kind::Namespace, "", namespace));
     found.expect("the namespace is stored").clone()
+}
+
+/// Stores the rule `pulls`, and opens its preview `pr-1`.
+pub(crate) fn add_preview(cluster: &mut Cluster) {
+    cluster.store([Object::from(rule("pulls"))]);
+    open(cluster, "pr-1", &rule("pulls")).expect("the name is unused");
+}
+
+fn ingress_for(host: &str) -> String {
+    let paths = "[{path: /, pathType: Prefix, backend: {service: {name: web, port: {number: 80}}}}]";
+    format!("spec: {{rules: [{{host: {host}, http: {{paths: {paths}}}}}]}}")
 }
 
 /// Deploys a service with a volume of the same name.
@@ -172,4 +183,17 @@ fn an_expiry_deletes_the_volumes_of_all_its_deployments_and_no_others() {
     assert!(!namespaces::exists(cluster.state(), "pr-1"));
     let kept = cluster.state().volumes("").map(|record| record.name.as_str());
     assert_eq!(kept.collect::<Vec<_>>(), ["pr-1_eu_old"]);
+}
+
+#[test]
+fn a_preview_that_is_not_isolated_gets_only_its_own_hosts() {
+    let mut cluster = Cluster::new();
+    add_preview(&mut cluster);
+    for host in ["pr-1.example.com", "api.pr-1.example.com"] {
+        cluster.apply("Ingress/pr-1/site", &ingress_for(host));
+    }
+    for host in ["pr-2.example.com", "xpr-1.example.com", "pr-1.example.net"] {
+        let result = cluster.try_apply("Ingress/pr-1/site", &ingress_for(host));
+        assert_refused(result, 403, "does not belong to preview pr-1");
+    }
 }

@@ -27,10 +27,10 @@ struct Lacking {
 /// its settings.
 ///
 /// # Errors
-/// `ErrorCode::Denied` for a host or port that an isolated namespace has not been given.
+/// `ErrorCode::Denied` for a host or port that an isolated namespace has not been given, and for a host outside those of a preview.
 pub fn check(state: &State, namespace: &Name, written: &[Claimant<'_>]) -> Result<bool, ApiError> {
     let Some(isolation) = state.isolation(namespace) else {
-        return Ok(false);
+        return super::preview_hosts::check(state, namespace, written).map(|()| false);
     };
     for claimant in written.iter().filter(|claimant| !claimant.is_deleting()) {
         let lacking = lacking(isolation, *claimant);
@@ -175,6 +175,15 @@ fn lacking(isolation: &Isolation, claimant: Claimant<'_>) -> BTreeSet<Lacking> {
         }
     }
     lacking
+}
+
+/// Returns the hosts of an object that `isolation` does not give.
+pub(super) fn lacking_hosts(isolation: &Isolation, claimant: Claimant<'_>) -> BTreeSet<String> {
+    lacking(isolation, claimant)
+        .into_iter()
+        .filter(|lacking| lacking.kind == "host")
+        .map(|lacking| lacking.value)
+        .collect()
 }
 
 /// Returns whether a namespace has been given the host of a listener. TCP and UDP know no host.

@@ -447,3 +447,20 @@ fn the_routes_of_a_gateway_are_checked_again_when_its_listener_is_widened() {
         assert_eq!(kept.attachments[0].listener, edge(&cluster).listeners[0].name);
     }
 }
+
+#[test]
+fn a_preview_attaches_only_its_own_hosts() {
+    let mut cluster = public();
+    crate::previews::add_preview(&mut cluster);
+    for (hostname, is_allowed) in [("pr-1.example.com", true), ("pr-2.example.com", false)] {
+        assert_eq!(
+            attach(&mut cluster, "pr-1/a", hostname) == SERVED,
+            is_allowed,
+            "{hostname}"
+        );
+        let listener = format!("{{name: a, port: 80, protocol: HTTP, hostname: {hostname}}}");
+        set_listeners(&mut cluster, "pr-1/a", &listener);
+        let found = conditions(&status(&cluster, "ListenerSet/pr-1/a")["listeners"][0]);
+        assert_eq!(found.contains("HostnameNotAllowed"), !is_allowed, "{found}");
+    }
+}

@@ -1,5 +1,5 @@
 //! Deletes the namespaces that have expired. `gantry_kube_translate::previews` decides when and how.
-//! Their replicas are killed if they take too long to stop.
+//! Their replicas are killed and their finalizers removed if the deletion takes too long.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use gantry_env::ClockHistory;
 use gantry_kube_translate::previews;
 use gantry_leader::admission::{Decision, suspend};
 use gantry_model::resource::{Kind, Resource, ResourceKey};
-use gantry_model::{DurationMs, Name, Timestamp};
+use gantry_model::{ApiError, Name, Timestamp};
 use gantry_raft::Topic;
 use gantry_state::{State, Transaction};
 
@@ -20,10 +20,6 @@ const PAUSE: Duration = Duration::from_secs(2);
 
 /// The pause after a failure, which may last until an admin acts.
 const RETRY_PAUSE: Duration = Duration::from_secs(60);
-
-/// How long the replicas of a deleted preview may take to stop: ten times the default grace period of Kubernetes. A pull request chooses
-/// its own grace period, with which it could otherwise outlive its expiry by months.
-const STOP_TIME_MAX: DurationMs = DurationMs::secs(300);
 
 /// Runs for a term. While no namespace has an expiry, it only waits for one.
 pub async fn expire_previews(context: Arc<Context>) {
@@ -58,9 +54,28 @@ pub async fn expire_previews(context: Arc<Context>) {
                 tracing::warn!(%key, %error, "failed to kill the replicas of a deleted preview; retrying");
                 pause = RETRY_PAUSE;
             }
+            if let Err(error) = force_overdue(&context, &key).await {
+                tracing::warn!(%key, %error, "failed to force the deletion of a preview; retrying");
+                pause = RETRY_PAUSE;
+            }
         }
         tokio::time::sleep(pause).await;
     }
+}
+
+/// Forces the deletion of a preview if the local state shows that it needs that.
+async fn force_overdue(context: &Context, key: &ResourceKey) -> Result<(), ApiError> {
+    let history = context.clock_history.load_full();
+    let name = context
+        .raft
+        .state()
+        .resource(key)
+        .filter(|stored| previews::needs_force(&history, stored))
+        .map(|stored| stored.metadata.name.clone());
+    let Some(name) = name else { return Ok(()) };
+    let decide = |state: &State| previews::force(state, context.env.as_ref(), &history, &name).map(Decision::from);
+    context.commit_unchecked(decide).await?;
+    Ok(())
 }
 
 /// Returns `None` if there is no preview at all.
@@ -81,9 +96,9 @@ fn deleted_previews(state: &State) -> Vec<ResourceKey> {
     deleted.map(Resource::key).collect()
 }
 
-/// Ends the grace periods in a preview that was deleted [`STOP_TIME_MAX`] ago. Returns `None` if there is nothing to write.
+/// Ends the grace periods in a preview that was deleted [`previews::STOP_TIME_MAX`] ago. Returns `None` if there is nothing to write.
 fn kill_overdue(state: &State, history: &ClockHistory, namespace: &Resource, now: Timestamp) -> Option<Transaction> {
-    if namespace.expiry().is_none() || history.age(namespace.metadata.deleted_at?) < STOP_TIME_MAX {
+    if !previews::is_overdue(history, namespace) {
         return None;
     }
     let name = &namespace.metadata.name;
@@ -95,8 +110,9 @@ fn kill_overdue(state: &State, history: &ClockHistory, namespace: &Resource, now
 
 #[cfg(test)]
 mod tests {
-    use gantry_model::ServiceId;
+    use gantry_kube_translate::previews::STOP_TIME_MAX;
     use gantry_model::resource::Spec;
+    use gantry_model::{DurationMs, ServiceId};
     use gantry_state::{Object, Op};
     use serde_json::{from_value, json};
 

@@ -305,19 +305,18 @@ fn release(write: &mut Write<'_>, deleted: &Resource, finalizer: &str) -> Option
     storage::release_volumes(write, deleted).ok()
 }
 
-/// Removes the finalizers that only a client would remove from an object that is being deleted, and from its pods.
+/// Removes the finalizers from an object that is being deleted, and from its pods. A client can also have set those of the collector.
 fn remove_client_finalizers(write: &mut Write<'_>, key: &Key) -> Option<()> {
     let state = write.state().clone();
     match state.get(key)?.object.as_ref() {
         Object::Resource(resource) if resource.metadata.deleted_at.is_some() => {
             // A claim stays protected while its volume is mounted or moves.
-            let finalizers = resource
+            resource
                 .metadata
                 .finalizers
                 .iter()
-                .filter(|held| *held != storage::FINALIZER);
-            let mut of_clients = finalizers.filter(|finalizer| awaited(&state, resource, finalizer).is_none());
-            of_clients.try_for_each(|finalizer| release(write, resource, finalizer))
+                .filter(|held| *held != storage::FINALIZER || resource.kind() != Kind::Generic)
+                .try_for_each(|finalizer| release(write, resource, finalizer))
         }
         Object::Service(service) if service.deleting => {
             for replica in state

@@ -325,6 +325,14 @@ pub(crate) fn is_forced(stored: &Resource) -> bool {
         && document::value_of(ResourceType::named(KubeKind::Namespace), stored).is_true(FIELD_FORCED)
 }
 
+/// Makes the deletion of a stored namespace ignore the finalizers of its objects.
+pub(crate) fn force(write: &mut Write<'_>, stored: &Resource) -> Result<(), Status> {
+    let resource = ResourceType::named(KubeKind::Namespace);
+    let mut namespace = document::value_of(resource, stored);
+    namespace.set(FIELD_FORCED, true);
+    document::put_as(write, resource, namespace, stored.spec.clone())
+}
+
 /// Checks that an object can be created in its namespace.
 pub(crate) fn check_active(write: &mut Write<'_>, resource: &ResourceType, object: &ObjectKey) -> Result<(), Status> {
     let name = object.namespace.as_str();

@@ -40,6 +40,10 @@ use crate::{DeleteOptions, ObjectKey, Write, namespaces, native_quota, verbs};
 /// The name of the binding that makes a rule's jobs the editors of its preview.
 const BINDING: &str = "ci-preview";
 
+/// How long the objects of a deleted preview may remain: ten times the default grace period of Kubernetes. A pull request chooses its own
+/// grace periods and finalizers, with which it could otherwise outlive its expiry by months.
+pub const STOP_TIME_MAX: DurationMs = DurationMs::secs(300);
+
 /// Creates a preview, or starts its lifetime again. `rule` is that of the calling job; without one, the caller may update namespaces.
 ///
 /// # Errors
@@ -136,6 +140,43 @@ pub fn expire(state: &State, env: &dyn Env, history: &ClockHistory, name: &Name)
         return Ok(Transaction::new(env.now(), Vec::new()));
     }
     delete(state, env, name, "it has expired")
+}
+
+/// Returns whether a namespace is a preview that was deleted [`STOP_TIME_MAX`] ago.
+#[must_use]
+pub fn is_overdue(history: &ClockHistory, namespace: &Resource) -> bool {
+    namespace.expiry().is_some()
+        && namespace
+            .metadata
+            .deleted_at
+            .is_some_and(|at| history.age(at) >= STOP_TIME_MAX)
+}
+
+/// Returns whether a preview [is overdue](is_overdue) and still waits for the finalizers of its objects.
+#[must_use]
+pub fn needs_force(history: &ClockHistory, namespace: &Resource) -> bool {
+    is_overdue(history, namespace) && !namespaces::is_forced(namespace)
+}
+
+/// Forces the deletion of a preview that [needs it](needs_force).
+///
+/// # Errors
+/// Fails if the namespace cannot be stored.
+pub fn force(state: &State, env: &dyn Env, history: &ClockHistory, name: &Name) -> Result<Transaction, ApiError> {
+    let principal = Principal::server("previews");
+    let mut write = Write::new(state, env, &principal, &[]);
+    if let Some(stored) = state.resource(&key(name)).filter(|stored| needs_force(history, stored)) {
+        namespaces::force(&mut write, stored).map_err(|status| refusal(name, status))?;
+        let event = NewEvent::new(
+            ObjectRef::new(ObjectKind::Namespace, name),
+            EventKind::Deleting,
+            format!("the preview remains after {STOP_TIME_MAX}; the finalizers of its objects are removed"),
+        );
+        write
+            .add_ops(vec![Op::Record(event)])
+            .map_err(|status| refusal(name, status))?;
+    }
+    Ok(write.finish().0)
 }
 
 fn allowed_by<'a>(rule: &'a CiRule, name: &Name) -> Result<&'a PreviewPolicy, ApiError> {

@@ -197,3 +197,26 @@ fn a_preview_that_is_not_isolated_gets_only_its_own_hosts() {
         assert_refused(result, 403, "does not belong to preview pr-1");
     }
 }
+
+#[test]
+fn a_finalizer_keeps_the_host_of_a_deleted_preview_only_until_that_is_overdue() {
+    let mut cluster = Cluster::new();
+    add_preview(&mut cluster);
+    cluster.apply("Ingress/pr-1/site", &ingress_for("pr-1.example.com"));
+    for object in ["Ingress/pr-1/site", "Pod/pr-1/a"] {
+        cluster.apply(object, "metadata: {finalizers: [example.com/keep]}");
+    }
+    let closed = previews::close(cluster.state(), cluster.env(), &name("pr-1"), None).unwrap();
+    cluster.submit(&closed);
+    let force = |elapsed| {
+        let history = hour_after(cluster.now(), elapsed);
+        previews::force(cluster.state(), cluster.env(), &history, &name("pr-1")).unwrap()
+    };
+    assert!(force(DurationMs::secs(1)).ops.is_empty());
+    assert!(cluster.find("Ingress/pr-1/site").is_some());
+
+    let forced = force(HOUR);
+    cluster.submit(&forced);
+    assert_eq!(cluster.state().claimants_with_routes().count(), 0);
+    assert!(!namespaces::exists(cluster.state(), "pr-1"));
+}

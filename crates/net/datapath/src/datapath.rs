@@ -178,6 +178,7 @@ impl NodeDatapath {
                 self.firewall.report().blocking_rules,
                 self.watch.rule_conflicts(),
                 self.demand.problems(),
+                self.anchor.problems(),
             ]
             .concat(),
         }
@@ -253,6 +254,7 @@ impl NodeDatapath {
                 self.demand.prepare(&self.watch, &plan.demand).await;
                 self.demand.commit(&plan.demand);
                 self.set_floating(plan);
+                self.anchor.restore(&self.watch, plan).await;
                 return Ok(Report::default());
             }
         }
@@ -297,6 +299,9 @@ impl NodeDatapath {
         }
         if drift.links {
             self.repair_links(plan).await?;
+        }
+        if drift == Drift::ALL {
+            self.anchor.restore(&self.watch, plan).await;
         }
         Ok(())
     }

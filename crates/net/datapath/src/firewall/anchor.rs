@@ -12,7 +12,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
+use arc_swap::ArcSwapOption;
 use gantry_netplan::{AnchorRules, Plan};
 use gantry_sys::process::close_at_exec_from;
 use nix::errno::Errno;
@@ -40,6 +42,8 @@ pub(crate) struct Anchor {
     table: String,
     tunnel_link: String,
     last: Mutex<Option<Attempt>>,
+    /// Why the last attempt has failed.
+    failure: ArcSwapOption<String>,
 }
 
 struct Attempt {
@@ -54,10 +58,12 @@ impl Anchor {
             table: format!("{}_anchor", names.table),
             tunnel_link: names.tunnel_links().vxlan,
             last: Mutex::new(None),
+            failure: ArcSwapOption::empty(),
         }
     }
 
-    /// Brings the table up to date, and starts its owner if necessary. A failure is retried when the rules change.
+    /// Brings the table up to date, and starts its owner if necessary. A failure is retried when the rules change, and by
+    /// [`Self::restore`].
     pub(crate) async fn ensure(&self, watch: &DriftWatcher, plan: &Plan) {
         let Some(directory) = &self.directory else { return };
         let rules = AnchorRules::of(plan, &self.tunnel_link);
@@ -73,10 +79,34 @@ impl Anchor {
         let text = rules.render(&self.table, before.as_ref().map(|attempt| &attempt.rules));
         let result = watch.tracked(commit(directory, &text)).await;
         if let Err(error) = &result {
-            tracing::warn!(%error, table = self.table, "failed to load a table; `nft flush ruleset` will reset connections");
+            tracing::warn!(%error, table = self.table, "failed to load a table; `nft flush ruleset` will reset connections and lift isolation");
         }
         let has_succeeded = result.is_ok();
         *last = Some(Attempt { rules, has_succeeded });
+        self.failure
+            .store(result.err().map(|error| Arc::new(error.to_string())));
+    }
+
+    /// Loads the table if its owner has exited or the last attempt has failed. Otherwise its rules stay, which may be newer than the plan.
+    pub(crate) async fn restore(&self, watch: &DriftWatcher, plan: &Plan) {
+        let Some(directory) = &self.directory else { return };
+        let has_failed = self.failure.load().is_some();
+        if has_failed || open_commands(directory).is_err() {
+            self.last.lock().await.take();
+            self.ensure(watch, plan).await;
+        }
+    }
+
+    /// Describes a failure to load the table, for the operator.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let Some(error) = self.failure.load_full() else {
+            return Vec::new();
+        };
+        vec![format!(
+            "table inet {} cannot be loaded ({error}), so `nft flush ruleset` lifts the isolation of containers: \
+             install an nft that supports `flags owner` and `--interactive`, or reload the firewall without a flush",
+            self.table
+        )]
     }
 
     /// Removes the table and stops its owner.

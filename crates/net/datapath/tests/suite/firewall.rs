@@ -294,3 +294,38 @@ fn connections_survive_a_flush_that_no_agent_repairs() {
     node.teardown();
     assert_eq!(node.machine.command("nft list tables"), "");
 }
+
+#[test]
+fn a_missing_anchor_is_reported_and_loaded_again() {
+    let mut lab = Lab::start(1);
+    let node = &mut lab.nodes[0];
+    let has_anchor = |node: &Node| node.machine.command("nft list tables").contains("anchor");
+    let is_reported = |node: &Node| {
+        node.datapath
+            .problems()
+            .firewall
+            .concat()
+            .contains("lifts the isolation")
+    };
+    // A directory in place of the rules file makes the attempt fail.
+    let obstacle = node.config.run_dir.with_file_name("anchor").join("rules.nft");
+    std::fs::create_dir_all(&obstacle).unwrap();
+    let owner = AnchorOwner::start(node);
+    assert!(is_reported(node) && !has_anchor(node));
+    std::fs::remove_dir(&obstacle).unwrap();
+    check_all(node);
+    assert!(!is_reported(node) && has_anchor(node));
+
+    // An agent that reaches no server only resumes.
+    owner.stop();
+    eventually("the table ends with its owner", || !has_anchor(node));
+    node.restart();
+    eventually("a new owner", || {
+        let datapath = Arc::clone(&node.datapath);
+        let plan = node.plan();
+        let resumed = node
+            .machine
+            .run(move || async move { datapath.resume(&plan, Drift::ALL).await });
+        resumed.is_ok() && has_anchor(node)
+    });
+}

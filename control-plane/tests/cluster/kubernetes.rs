@@ -22,7 +22,7 @@ const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const MERGE: (&str, &str) = ("content-type", "application/merge-patch+json");
 const APPLY: (&str, &str) = ("content-type", "application/apply-patch+yaml");
 
-struct Reply {
+pub(crate) struct Reply {
     code: u16,
     warnings: Vec<String>,
     body: Value,
@@ -64,7 +64,7 @@ impl Client {
         self.http("GET", url, &[], &Value::Null).await
     }
 
-    async fn post(&self, url: &str, body: &Value) -> Reply {
+    pub(crate) async fn post(&self, url: &str, body: &Value) -> Reply {
         self.http("POST", url, &[], body).await
     }
 
@@ -80,7 +80,7 @@ impl Client {
 
 impl Reply {
     #[track_caller]
-    fn expect(self, code: u16) -> Value {
+    pub(crate) fn expect(self, code: u16) -> Value {
         assert_eq!(self.code, code, "{}", self.body);
         self.body
     }

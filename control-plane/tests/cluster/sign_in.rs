@@ -266,6 +266,9 @@ async fn no_credential_outlives_a_revocation() {
     for client in &clients {
         watches.push(watch_services(client).await);
         assert_refused(client.create_token(ANN, TokenType::Bearer, 0).await, "outlive");
+        let url = "/api/v1/namespaces/default/serviceaccounts/default/token";
+        let refusal = client.post(url, &json!({"spec": {}})).await.expect(403);
+        assert!(refusal.to_string().contains("outlive"), "{refusal}");
         for (method, reason) in [
             ("Cluster/CreateToken", "outlive"),
             ("Cluster/CreateRegistryToken", "outlive"),

@@ -31,7 +31,7 @@ pub enum PodField {
     Constant(String),
     /// The pod's name.
     Name,
-    /// See [`pod_uid`].
+    /// See [`pod_uid`](super::pod_uid).
     Uid,
     /// The ordinal or completion index.
     Index,

@@ -226,6 +226,7 @@ impl AgentConfig {
             table: format!("{}_local", table_of(&self.bridge)),
             run_dir: self.local_run_dir(),
             pool: self.local_pool,
+            anchor_dir: self.cluster_network().anchor_dir,
         }
     }
 

@@ -13,6 +13,8 @@
 
 use std::collections::BTreeSet;
 
+use gantry_model::net::Ipv4Net;
+
 use crate::addresses::any_of;
 use crate::rules::{CLOSED, IS_CHECKED};
 use crate::tunnel::MarkRules;
@@ -90,6 +92,24 @@ impl AnchorRules {
         }
     }
 
+    /// Returns the rules for a node that has only the network of standalone containers. None requires the label of checked
+    /// connections, since there is no service table to set it.
+    #[must_use]
+    pub fn standalone(pool: Ipv4Net) -> Self {
+        let untranslated = format!("ip saddr {pool} ip daddr != {pool} drop");
+        Self {
+            chains: vec![
+                ("post_nat", "nat hook postrouting priority 101", vec![untranslated]),
+                (
+                    "isolate_forward",
+                    "filter hook forward priority -9",
+                    vec![drop_unpublished()],
+                ),
+            ],
+            ports: [BTreeSet::new(), BTreeSet::new()],
+        }
+    }
+
     /// Renders the transaction that changes the table from `before`, or replaces it if its contents are unknown.
     #[must_use]
     pub fn render(&self, table: &str, before: Option<&Self>) -> String {
@@ -135,9 +155,14 @@ fn standalone_input() -> Vec<String> {
 /// published ports, since that table may be restored after the service table.
 fn standalone_forward() -> Vec<String> {
     vec![
-        format!("{FIRST_PACKET} {TO_STANDALONE} iifname != \"gl*\" ct status & dnat == 0 drop"),
+        drop_unpublished(),
         format!("{FIRST_PACKET} {FROM_STANDALONE} oifname != \"gl*\" goto unchecked"),
     ]
+}
+
+/// Returns the rule that lets other hosts reach standalone containers only through published ports.
+fn drop_unpublished() -> String {
+    format!("{FIRST_PACKET} {TO_STANDALONE} iifname != \"gl*\" ct status & dnat == 0 drop")
 }
 
 /// Returns the ports that are published on every address and that no host program has. Ports without a ready replica are

@@ -4,6 +4,9 @@
 //! --interactive` process that outlives the agent. The process reads commands from one named pipe and writes errors to another,
 //! so each agent can use it. It has both ends of both pipes, so that it never sees them closed.
 //!
+//! Both networks share the table and its owner. The rules of the service network also protect standalone containers, so they
+//! take precedence.
+//!
 //! **Invariant:** no failure here stops the network, which only loses this protection.
 
 use std::fs::{self, File, OpenOptions};
@@ -15,6 +18,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
+use gantry_model::net::Ipv4Net;
 use gantry_netplan::{AnchorRules, Plan};
 use gantry_sys::process::close_at_exec_from;
 use nix::errno::Errno;
@@ -32,10 +36,15 @@ const COMMANDS_PIPE: &str = "commands";
 const ERRORS_PIPE: &str = "errors";
 /// The transaction is in a file, so that a command is short enough to be written at once.
 const RULES_FILE: &str = "rules.nft";
+/// Takes the place of [`RULES_FILE`] while the table has only the rules for standalone containers.
+const STANDALONE_RULES_FILE: &str = "standalone.nft";
 /// An invalid command. nft quotes it in an error once it has run the commands before it.
 const END_MARKER: &str = "end_of_request";
 
-/// The anchor table of the service network.
+/// Held while a network decides on a request and makes it, since both use the same pipes.
+static OWNER: Mutex<()> = Mutex::const_new(());
+
+/// One network's access to the anchor table.
 pub(crate) struct Anchor {
     /// The directory of the pipes, or `None` if the network has no anchor.
     directory: Option<PathBuf>,
@@ -53,9 +62,10 @@ struct Attempt {
 
 impl Anchor {
     pub(crate) fn new(directory: Option<PathBuf>, names: &Names) -> Self {
+        let stem = names.table.strip_suffix("_local").filter(|_| names.prefix == "gl");
         Self {
             directory,
-            table: format!("{}_anchor", names.table),
+            table: format!("{}_anchor", stem.unwrap_or(&names.table)),
             tunnel_link: names.tunnel_links().vxlan,
             last: Mutex::new(None),
             failure: ArcSwapOption::empty(),
@@ -67,31 +77,56 @@ impl Anchor {
     pub(crate) async fn ensure(&self, watch: &DriftWatcher, plan: &Plan) {
         let Some(directory) = &self.directory else { return };
         let rules = AnchorRules::of(plan, &self.tunnel_link);
+        let _owner = OWNER.lock().await;
         let mut last = self.last.lock().await;
-        let is_running = open_commands(directory).is_ok();
+        let is_loaded = has_service_rules(directory);
         let before = match last.take() {
-            Some(attempt) if attempt.rules == rules && (is_running || !attempt.has_succeeded) => {
+            Some(attempt) if attempt.rules == rules && (is_loaded || !attempt.has_succeeded) => {
                 *last = Some(attempt);
                 return;
             }
-            attempt => attempt.filter(|attempt| attempt.has_succeeded && is_running),
+            attempt => attempt.filter(|attempt| attempt.has_succeeded && is_loaded),
         };
         let text = rules.render(&self.table, before.as_ref().map(|attempt| &attempt.rules));
-        let result = watch.tracked(commit(directory, &text)).await;
+        let result = watch.tracked(commit(directory, RULES_FILE, &text)).await;
+        *last = Some(self.record(rules, result));
+    }
+
+    /// Loads the rules for the standalone containers in `pool`, unless the table has them or those of the service network.
+    pub(crate) async fn ensure_standalone(&self, watch: &DriftWatcher, pool: Ipv4Net) {
+        let Some(directory) = &self.directory else { return };
+        let rules = AnchorRules::standalone(pool);
+        let _owner = OWNER.lock().await;
+        let mut last = self.last.lock().await;
+        let is_current = last
+            .as_ref()
+            .is_some_and(|attempt| attempt.has_succeeded && attempt.rules == rules);
+        if has_service_rules(directory) || (is_current && open_commands(directory).is_ok()) {
+            return;
+        }
+        // An owner that has exited may have left the file.
+        let _ = fs::remove_file(directory.join(RULES_FILE));
+        let text = rules.render(&self.table, None);
+        let result = watch.tracked(commit(directory, STANDALONE_RULES_FILE, &text)).await;
+        *last = Some(self.record(rules, result));
+    }
+
+    /// Logs a failure to load `rules`, and keeps it for [`Self::problems`].
+    fn record(&self, rules: AnchorRules, result: io::Result<()>) -> Attempt {
         if let Err(error) = &result {
             tracing::warn!(%error, table = self.table, "failed to load a table; `nft flush ruleset` will reset connections and lift isolation");
         }
         let has_succeeded = result.is_ok();
-        *last = Some(Attempt { rules, has_succeeded });
         self.failure
             .store(result.err().map(|error| Arc::new(error.to_string())));
+        Attempt { rules, has_succeeded }
     }
 
-    /// Loads the table if its owner has exited or the last attempt has failed. Otherwise its rules stay, which may be newer than the plan.
+    /// Loads the table if it lacks the service network's rules or the last attempt has failed. Otherwise its rules stay, which may be newer than the plan.
     pub(crate) async fn restore(&self, watch: &DriftWatcher, plan: &Plan) {
         let Some(directory) = &self.directory else { return };
         let has_failed = self.failure.load().is_some();
-        if has_failed || open_commands(directory).is_err() {
+        if has_failed || !has_service_rules(directory) {
             self.last.lock().await.take();
             self.ensure(watch, plan).await;
         }
@@ -112,6 +147,7 @@ impl Anchor {
     /// Removes the table and stops its owner.
     pub(crate) async fn remove(&self) {
         let Some(directory) = &self.directory else { return };
+        let _owner = OWNER.lock().await;
         self.last.lock().await.take();
         if open_commands(directory).is_ok() {
             // The second request ends when the process does, which is its error.
@@ -122,12 +158,17 @@ impl Anchor {
     }
 }
 
-async fn commit(directory: &Path, text: &str) -> io::Result<()> {
+/// Returns whether an owner runs and has been given the rules of the service network.
+fn has_service_rules(directory: &Path) -> bool {
+    open_commands(directory).is_ok() && directory.join(RULES_FILE).exists()
+}
+
+async fn commit(directory: &Path, file: &str, text: &str) -> io::Result<()> {
     if open_commands(directory).is_err() {
         start_owner(directory)?;
     }
-    fs::write(directory.join(RULES_FILE), text)?;
-    request(directory, &format!("include \"./{RULES_FILE}\"")).await
+    fs::write(directory.join(file), text)?;
+    request(directory, &format!("include \"./{file}\"")).await
 }
 
 /// Fails if no process reads the pipe.

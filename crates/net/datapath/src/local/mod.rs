@@ -5,7 +5,7 @@
 //! involved, so this network works while no server is reachable.
 //!
 //! **Invariant:** this network has its own link names, route protocol and table; neither network touches the other's
-//! resources.
+//! resources. They share only the anchor table.
 //! **Invariant:** applied state outlives the agent: a new agent adopts containers with their addresses and ports.
 //! Out of scope: allocating ports and names (the agent).
 
@@ -28,7 +28,7 @@ use tokio::sync::RwLock;
 
 use crate::conntrack::{self, RemovedEndpoints};
 use crate::endpoint::{self, Endpoint, HostEntries};
-use crate::firewall::{Firewall, Requirements, poll_legacy};
+use crate::firewall::{Anchor, Firewall, Requirements, poll_legacy};
 use crate::inventory::Inventory;
 use crate::link_events::LinkFilter;
 use crate::links::{LOCAL_PROTOCOL, Links};
@@ -65,6 +65,8 @@ pub struct LocalConfig {
     pub run_dir: PathBuf,
     /// The container address pool. If unset, a non-conflicting pool is chosen.
     pub pool: Option<Ipv4Net>,
+    /// The service network's [`Config::anchor_dir`]. If it is set, `table` must be that network's table followed by `_local`.
+    pub anchor_dir: Option<PathBuf>,
 }
 
 /// A container's attachment to the network.
@@ -84,6 +86,7 @@ pub struct LocalNetwork {
     configured: Option<Ipv4Net>,
     links: Links,
     firewall: Firewall,
+    anchor: Anchor,
     /// The applied settings, or `None` before first use. Adding or removing individual ports holds the read lock until
     /// the kernel has the change, and replacing all rules holds the write lock. Otherwise a stale ruleset could restore
     /// a withdrawn port or drop a newly published one. Likewise, a container is attached under the read lock, so that a repair
@@ -132,6 +135,7 @@ impl LocalNetwork {
                 poll_legacy,
             )?,
             firewall: Firewall::new(&names.table),
+            anchor: Anchor::new(config.anchor_dir, &names),
             names,
             configured: config.pool,
             links: Links::with_protocol(&Handle::current(), LOCAL_PROTOCOL)?,
@@ -209,6 +213,9 @@ impl LocalNetwork {
             restored.extend(self.repair_container_links(*link_settings).await?);
             self.watch.record_restored(DriftKind::Links, &restored);
         }
+        if drift == Drift::ALL {
+            self.anchor.ensure_standalone(&self.watch, pool).await;
+        }
         Ok(())
     }
 
@@ -247,6 +254,7 @@ impl LocalNetwork {
         self.firewall.allow(Requirements::of_pool(pool)).await;
         let link_settings = self.ensure_links(pool).await?;
         self.commit(&self.render(pool)).await?;
+        self.anchor.ensure_standalone(&self.watch, pool).await;
         Ok(link_settings)
     }
 
@@ -498,7 +506,7 @@ impl LocalNetwork {
         self.names.replicas()
     }
 
-    /// Removes everything this network created.
+    /// Removes everything this network created, except the anchor table, which [`NodeDatapath::teardown`](crate::NodeDatapath::teardown) removes.
     ///
     /// # Errors
     /// Stops at the first resource that cannot be removed.

@@ -193,14 +193,20 @@ pub(crate) struct AnchorOwner(PathBuf);
 
 impl AnchorOwner {
     pub(crate) fn start(node: &mut Node) -> Self {
+        let owner = Self::configure(node);
+        node.apply();
+        owner
+    }
+
+    /// Gives the node an anchor directory without applying a plan.
+    pub(crate) fn configure(node: &mut Node) -> Self {
         let directory = node.config.run_dir.with_file_name("anchor");
         node.config.anchor_dir = Some(directory.clone());
         node.restart();
-        node.apply();
         Self(directory)
     }
 
-    fn stop(&self) {
+    pub(crate) fn stop(&self) {
         let mut options = OpenOptions::new();
         options.write(true).custom_flags(nix::libc::O_NONBLOCK);
         let _ = options

@@ -271,6 +271,7 @@ fn a_container_is_on_two_networks_at_the_same_time() {
         table: "gantry_local".to_string(),
         run_dir: dir.path().to_path_buf(),
         pool: None,
+        anchor_dir: None,
     };
     let node = &lab.nodes[0];
     let datapath = Arc::clone(&lab.nodes[0].datapath);

@@ -22,6 +22,7 @@ fn config(run_dir: &Path) -> LocalConfig {
         table: "gantry_local".to_string(),
         run_dir: run_dir.to_path_buf(),
         pool: None,
+        anchor_dir: None,
     }
 }
 
@@ -33,7 +34,10 @@ struct Local<'a> {
 
 impl<'a> Local<'a> {
     fn open(node: &'a Node, run_dir: &Path) -> Self {
-        let config = config(run_dir);
+        let config = LocalConfig {
+            anchor_dir: node.config.anchor_dir.clone(),
+            ..config(run_dir)
+        };
         let network = node.machine.run(move || async move { LocalNetwork::new(config) });
         Self {
             node,
@@ -360,4 +364,47 @@ fn a_flush_opens_neither_containers_nor_the_node() {
     let unpublished = at(container.address, 80);
     lab.outside.run(move || request_tcp(unpublished)).unwrap_err();
     neighbor.run(move || request_tcp(unpublished)).unwrap();
+}
+
+#[test]
+fn a_flush_opens_no_container_on_a_node_without_a_cluster_network() {
+    let mut lab = Lab::start(1);
+    lab.nodes[0].teardown();
+    let owner = AnchorOwner::configure(&mut lab.nodes[0]);
+    let node = &lab.nodes[0];
+    let ruleset = || node.machine.command("nft list ruleset");
+    let (_dir, run_dir) = run_dir();
+    let local = Local::open(node, &run_dir);
+    let repair = || {
+        local
+            .run(|network| async move { network.repair(Drift::ALL).await })
+            .unwrap()
+    };
+    repair();
+    assert_eq!(ruleset(), "", "an unused network loads nothing");
+
+    let container = local.container(901);
+    lab.outside
+        .ip(&format!("route add {}/32 via {}", container.address, node.address));
+    local.publish(vec![port(8080, Protocol::Tcp, container.address)]);
+    let published = at(node.address, 8080);
+    lab.outside.run(move || request_tcp(published)).unwrap();
+    let egress = container.run(|| request_tcp(at(OUTSIDE, 81)));
+    assert_eq!(egress.unwrap_err().kind(), ErrorKind::ConnectionRefused);
+
+    node.machine.command("nft flush ruleset");
+    let unpublished = at(container.address, 80);
+    lab.outside.run(move || request_tcp(unpublished)).unwrap_err();
+    owner.stop();
+    lab::eventually("the table ends with its owner", || ruleset().is_empty());
+    lab.outside.run(move || request_tcp(unpublished)).unwrap();
+    lab::eventually("a new owner", || {
+        repair();
+        ruleset().contains("gantry_anchor")
+    });
+
+    // The service network takes the table over, and keeps it when the local network is opened again.
+    node.apply();
+    Local::open(node, &run_dir).attach(901);
+    assert!(ruleset().contains("chain isolate_in"));
 }

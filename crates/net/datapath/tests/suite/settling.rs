@@ -207,6 +207,7 @@ fn standalone_network_and_host_settings_are_repaired_once() {
         table: "gantry_local".to_string(),
         run_dir: run_dir.path().join("local"),
         pool: None,
+        anchor_dir: None,
     };
     let container = ReplicaId(901);
     let (network, address) = node.machine.run(move || async move {

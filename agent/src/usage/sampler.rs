@@ -77,6 +77,10 @@ impl Sampler {
                 };
                 self.readings.insert(container, reading);
                 let kills = usage.oom_kills;
+                if kills == 0 {
+                    // With cgroup v2, each run counts from zero.
+                    self.oom_kills.remove(&container);
+                }
                 // An exit reports its own kill, and the worker those in a container with a limit.
                 if kills > 0
                     && self.oom_kills.insert(container, kills) != Some(kills)

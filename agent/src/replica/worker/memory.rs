@@ -20,7 +20,7 @@ impl Worker {
         if self.record.container(index).0.resources.memory_limit.is_none() {
             return;
         }
-        // The counter of a cgroup includes earlier runs.
+        // With cgroup v1, the counter includes earlier runs.
         let is_first = self.record.machine.containers()[index].attempt() == Attempt(1);
         let known = (is_first && self.launches.contains_key(&index)).then_some(0);
         self.await_oom_kill(index, known, Duration::ZERO);

@@ -22,7 +22,7 @@ const OOM_FILE: &str = "oom.json";
 /// What is known about the OOM kills of a run. It only refines a report, so no failure to read or write it is an error.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct OomRecord {
-    /// The [marks](Group::mark_memory_limit) of the container's cgroup and of the shared one. Both outlive a run.
+    /// The [marks](Group::mark_memory_limit) of the container's cgroup and of the shared one. Both can outlive a run.
     marks: [u64; 2],
     /// The cgroup's number of kills when the latest was noticed, and its cause.
     last_kill: Option<(u64, OomCause)>,

@@ -344,10 +344,24 @@ pub(crate) fn shim_group(layout: &Layout, cgroup_parent: &str) -> Result<Vec<Pat
     Ok(group.join_files())
 }
 
+/// Removes the v2 cgroup of the container's previous run. If that run has enabled controllers for child cgroups, as systemd and dockerd
+/// do, the kernel lets no process join the cgroup itself.
+fn remove_previous_cgroup(input: &LaunchInput<'_>, layout: &Layout) -> Result<(), LaunchError> {
+    let group = Group::at(layout, &input.enclosing_cgroup(), &input.id);
+    if group.exists() {
+        group.kill_all()?;
+        group.remove()?;
+    }
+    Ok(())
+}
+
 fn create_cgroup(input: &LaunchInput<'_>, layout: &Layout, devices: DevicePolicy) -> Result<CgroupPlan, LaunchError> {
     let mut limits = Limits::of(input.resources)?;
     limits.devices = Some(devices);
     limits.memory.oom_group = (input.options.oom_kills_container && layout.is_v2()).then_some(true);
+    if layout.is_v2() {
+        remove_previous_cgroup(input, layout)?;
+    }
     let group = Group::create(layout, &input.enclosing_cgroup(), &input.id, &limits)?;
     if group.is_frozen()? {
         // The container was paused just as its last run exited. A process that joins a frozen cgroup would freeze

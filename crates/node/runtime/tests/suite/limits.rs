@@ -16,7 +16,7 @@ fn oom_kill_is_reported() {
     let (exit, _) = lab.run();
     assert_eq!((exit.code, exit.oom_killed), (137, true));
     assert_eq!(exit.oom_cause, Some(gantry_model::phase::OomCause::ContainerLimit));
-    // The same cgroup, but without an OOM kill in this run.
+    // The same container, but without an OOM kill in this run.
     lab.container.command = Some(vec!["true".to_string()]);
     let (exit, _) = lab.run();
     assert_eq!((exit.code, exit.oom_killed), (0, false));

@@ -61,6 +61,22 @@ fn all_processes_are_killed_on_exit_in_the_host_pid_namespace() {
 }
 
 #[test]
+fn a_container_restarts_after_it_has_enabled_controllers_for_child_cgroups() {
+    if !can_run() {
+        return;
+    }
+    let mut lab = Lab::script(
+        "set -e; cd /sys/fs/cgroup; [ -e cgroup.subtree_control ] || exit 0
+        mkdir init; echo 0 > init/cgroup.procs; echo +memory > cgroup.subtree_control",
+    );
+    lab.container.privileged = true;
+    for run in 1..=2 {
+        let (exit, output) = lab.run();
+        assert_eq!(exit.code, 0, "run {run}: {output}");
+    }
+}
+
+#[test]
 fn namespaces_of_another_container_are_joined() {
     if !can_run() {
         return;

@@ -22,6 +22,9 @@ function shell(service: string, script: string): string {
   }
 }
 
+/** Prints when the container's first process started, in clock ticks since the boot. */
+const START_TIME = "cut -d ' ' -f 22 /proc/1/stat";
+
 const sleeper = (rest: object) => ({
   image: env("CONSOLE_IMAGE"),
   command: ["sleep", "600"],
@@ -58,13 +61,14 @@ test("an application is stopped, started and restarted", async ({ page }) => {
     await button(header, "Start").click();
     await expect(dialog(page).getByRole("listitem")).toHaveText(["db", "web"]);
     await submit(page, "Start");
-    await expect.poll(() => shell("acted/web", "echo $VERSION; touch /old")).toBe("2");
+    await expect.poll(() => shell("acted/web", `echo $VERSION; ${START_TIME} > /old`)).toBe("2");
   });
 
   await open(page, "/applications/acted");
   await button(header, "Restart").click();
   await submit(page, "Restart");
-  await expect.poll(() => shell("acted/web", "test -e /old || echo new")).toBe("new");
+  // A restart keeps the container's files.
+  await expect.poll(() => shell("acted/web", `[ $(${START_TIME}) -gt $(cat /old) ] && echo new`)).toBe("new");
   await expect.poll(() => shell("acted/worker", "echo started")).toBe("started");
   gantry(["delete", "-n", "acted", "--all", "--volumes"]);
 });

@@ -540,7 +540,7 @@ mod tests {
         );
         assert_eq!(
             view.progress(&web(), Goal::Ready),
-            Progress::Working("Starting", "1/1 ready".to_string())
+            Progress::Working("Waiting", "1/1 ready".to_string())
         );
         assert_eq!(
             view.progress(&web(), Goal::Converged),

@@ -154,7 +154,7 @@ pub use revisions::runnable_revisions;
 pub use rollback::{rollback_to, rollback_warning};
 pub use service::{reconcile, request_for};
 pub use sleep::{reason_to_be_awake, scheduled_awake};
-pub use status::{Assessment, MONITORING_CLAUSE, assess};
+pub use status::{Assessment, assess};
 pub use strategy::available_at;
 pub use undone::is_executing;
 pub use unhealthy::is_kept_unhealthy;

@@ -21,9 +21,6 @@ use crate::verdict::{Verdict, is_migrating, rollout_cause, verdict};
 /// Number of replicas that a summary names for staying at an earlier revision.
 const SKIPPED_NAMED_MAX: usize = 3;
 
-/// The start of the clause of a summary that names the monitor period.
-pub const MONITORING_CLAUSE: &str = "watching for failures for the monitor period of";
-
 /// The status of a service at some time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Assessment {
@@ -212,7 +209,7 @@ impl Assessor<'_> {
                 let running = service.rollout.as_deref().filter(|rollout| rollout.is_running());
                 let kind = running.map_or(RolloutKind::Update, |rollout| rollout.kind);
                 let period = strategy::engine_of(&service.spec, kind).monitor();
-                text.push_str(&format!("; {MONITORING_CLAUSE} {period}"));
+                text.push_str(&format!("; watching for failures for the monitor period of {period}"));
             }
             Verdict::Converged(_, message) | Verdict::Progressing(_, message) if message.is_empty() => {}
             Verdict::Converged(_, message) | Verdict::Progressing(_, message) => text.push_str(&format!("; {message}")),

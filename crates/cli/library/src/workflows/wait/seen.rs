@@ -1,7 +1,6 @@
 //! A service as last received, and the leader's verdicts on it, which all goals share.
 
 use gantry_model::object::{ConditionKind, ConditionReason, Rollout, Service, ServiceCondition, ServiceStatus};
-use gantry_reconcile::MONITORING_CLAUSE;
 
 use super::display::Progress;
 
@@ -110,14 +109,11 @@ impl Seen {
 
     /// Like [`Self::working`], for a command that does not wait for the monitor period and so must not announce it.
     pub(super) fn starting(&self, text: &'static str) -> Progress {
-        let clauses = self
-            .status
-            .iter()
-            .flat_map(|status| status.summary.as_str().split("; "));
-        let shown: Vec<&str> = clauses
-            .filter(|clause| !clause.starts_with(MONITORING_CLAUSE))
-            .collect();
-        Progress::Working(text, shown.join("; "))
+        let mut conditions = self.status.iter().flat_map(|status| &status.conditions);
+        if conditions.any(|condition| condition.reason == ConditionReason::Monitoring) {
+            return Progress::Working(text, String::new());
+        }
+        self.working(text)
     }
 
     pub(super) fn degraded(&self) -> Option<&ServiceCondition> {

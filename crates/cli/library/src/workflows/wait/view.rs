@@ -527,20 +527,18 @@ mod tests {
     #[test]
     fn monitor_period_is_shown_only_by_a_wait_that_includes_it() {
         let current = service(&json!({}));
-        let summary = format!("1/1 ready; {} 5s", gantry_reconcile::MONITORING_CLAUSE);
+        let summary = "1/1 ready; watching for failures for the monitor period of 5s".to_string();
+        let monitoring = json!({ "kind": "converged", "holds": false, "reason": "monitoring", "since": 1 });
         let status = json!({
             "service": current.id, "observed_generation": current.generation(), "observed_revision": 1, "summary": summary,
-            "replicas": gantry_model::object::ReplicaCounts::default(), "conditions": [],
+            "replicas": gantry_model::object::ReplicaCounts::default(), "conditions": [monitoring],
         });
         let mut view = View::default();
         view.set_service(current, Some(from_value(status).expect("a status")), false);
-        assert_eq!(
-            view.waiting(&web()),
-            Progress::Working("Waiting", "1/1 ready".to_string())
-        );
+        assert_eq!(view.waiting(&web()), Progress::Working("Waiting", String::new()));
         assert_eq!(
             view.progress(&web(), Goal::Ready),
-            Progress::Working("Waiting", "1/1 ready".to_string())
+            Progress::Working("Waiting", String::new())
         );
         assert_eq!(
             view.progress(&web(), Goal::Converged),

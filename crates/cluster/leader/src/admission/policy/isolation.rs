@@ -13,6 +13,7 @@ use gantry_model::spec::{HostPattern, Protocol};
 use gantry_model::{ApiError, Name};
 use gantry_state::{Claimant, Object, Op, Source, State};
 
+use super::preview_hosts::preview_hosts;
 use crate::admission::hosts;
 
 /// A host or a port that a namespace must have been given.
@@ -30,7 +31,7 @@ struct Lacking {
 /// `ErrorCode::Denied` for a host or port that an isolated namespace has not been given, and for a host outside those of a preview.
 pub fn check(state: &State, namespace: &Name, written: &[Claimant<'_>]) -> Result<bool, ApiError> {
     let Some(isolation) = state.isolation(namespace) else {
-        return super::preview_hosts::check(state, namespace, written).map(|()| false);
+        return check_preview(state, namespace, written).map(|()| false);
     };
     for claimant in written.iter().filter(|claimant| !claimant.is_deleting()) {
         let lacking = lacking(isolation, *claimant);
@@ -177,8 +178,35 @@ fn lacking(isolation: &Isolation, claimant: Claimant<'_>) -> BTreeSet<Lacking> {
     lacking
 }
 
+/// Refuses a host outside the [`preview_hosts`], unless the stored object has it.
+fn check_preview(state: &State, namespace: &Name, written: &[Claimant<'_>]) -> Result<(), ApiError> {
+    let Some(hosts) = preview_hosts(state, namespace) else {
+        return Ok(());
+    };
+    let given = Isolation {
+        hosts,
+        ..Isolation::default()
+    };
+    for claimant in written.iter().filter(|claimant| !claimant.is_deleting()) {
+        let kept = state
+            .claimant(claimant.id)
+            .map(|stored| lacking_hosts(&given, stored))
+            .unwrap_or_default();
+        let lacking = lacking_hosts(&given, *claimant);
+        if let Some(host) = lacking.difference(&kept).next() {
+            let hint = match given.hosts.first() {
+                Some(own) => format!("use {own} or a host under it"),
+                None => "its CI rule has been removed: ask a cluster admin to add it again".to_string(),
+            };
+            let reason = format!("uses host {host}, which does not belong to preview {namespace}");
+            return Err(ApiError::denied(claimant.object(), reason).hint(hint));
+        }
+    }
+    Ok(())
+}
+
 /// Returns the hosts of an object that `isolation` does not give.
-pub(super) fn lacking_hosts(isolation: &Isolation, claimant: Claimant<'_>) -> BTreeSet<String> {
+fn lacking_hosts(isolation: &Isolation, claimant: Claimant<'_>) -> BTreeSet<String> {
     lacking(isolation, claimant)
         .into_iter()
         .filter(|lacking| lacking.kind == "host")

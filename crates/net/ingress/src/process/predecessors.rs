@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -51,7 +52,7 @@ impl Predecessors {
         let mut links = Vec::new();
         for entry in prefix.parent().ok_or(ErrorKind::InvalidInput)?.read_dir()? {
             let socket = entry?.path();
-            if socket.to_string_lossy().starts_with(&*prefix.to_string_lossy()) {
+            if socket.as_os_str().as_bytes().starts_with(prefix.as_os_str().as_bytes()) {
                 links.push(Arc::new(Link {
                     launcher: Launcher {
                         socket,

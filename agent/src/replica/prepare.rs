@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use gantry_cgroup::Layout;
+use gantry_docker::options::cgroup_v2_warning;
 use gantry_image_spec::host_architecture;
 use gantry_lifecycle::Failure;
 use gantry_model::assignment::{NodeAssignment, ReplicaAssignment};
@@ -95,6 +97,7 @@ pub(super) async fn prepare_container(
         image,
         mut mounts,
     } = content(shared, item, target, &node).await?;
+    warn_of_discarded_limits(shared, item, target).await;
     add_devices(item, target, &mut container)?;
     check_granted_devices(shared, item, &container).await?;
     seccomp::load(Path::new(seccomp::PROFILES), &mut container).map_err(PrepareError::blocked)?;
@@ -156,6 +159,14 @@ pub(super) async fn prepare_container(
             ..LaunchOptions::default()
         },
     })
+}
+
+async fn warn_of_discarded_limits(shared: &Shared, item: &ReplicaAssignment, target: &Container) {
+    if let Some(warning) = cgroup_v2_warning(&target.resources)
+        && blocking(Layout::detect).await.is_ok_and(|layout| layout.is_v2())
+    {
+        shared.outbox.warn(item.id, warning.to_string());
+    }
 }
 
 /// Gives a container its part of the devices that the scheduler has granted to the replica.

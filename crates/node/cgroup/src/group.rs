@@ -65,6 +65,12 @@ impl Group {
         &self.path
     }
 
+    /// Returns the hierarchies that the cgroup is in.
+    #[must_use]
+    pub const fn layout(&self) -> &Layout {
+        &self.layout
+    }
+
     /// Returns whether the cgroup exists in any hierarchy.
     #[must_use]
     pub fn exists(&self) -> bool {

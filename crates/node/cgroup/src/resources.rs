@@ -7,7 +7,7 @@ use gantry_model::ByteSize;
 use gantry_model::spec::{Resources, SwapLimit};
 
 use crate::cpu::CpuLimits;
-use crate::{CgroupError, CpusetLimits, Device, IoLimits, Limit, Limits, MemoryLimits, Swap};
+use crate::{CgroupError, CpusetLimits, Device, IoLimits, Layout, Limit, Limits, MemoryLimits, Swap};
 
 impl Limits {
     /// Returns the limits for a container with these resources on this node. Device access rules are not included.
@@ -31,6 +31,16 @@ impl Limits {
                 .collect(),
             ..Self::default()
         })
+    }
+
+    /// Removes the swappiness and `oom_kill_disable` if the node has cgroup v2, which has neither. Docker discards them too.
+    #[must_use]
+    pub fn for_layout(mut self, layout: &Layout) -> Self {
+        if layout.is_v2() {
+            self.memory.swappiness = None;
+            self.memory.oom_kill_disable = None;
+        }
+        self
     }
 }
 

@@ -95,7 +95,8 @@ impl Handle {
     /// # Errors
     /// Fails if the kernel rejects a limit. Limits set before it stay in effect.
     pub fn update(&self, resources: &Resources) -> Result<(), HandleError> {
-        self.group.update(&Limits::of(resources)?)?;
+        let limits = Limits::of(resources)?.for_layout(self.group.layout());
+        self.group.update(&limits)?;
         if resources.cpu_limit.is_some() {
             return Ok(());
         }

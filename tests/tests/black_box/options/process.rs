@@ -116,6 +116,39 @@ fn cgroup_limits_apply() {
 }
 
 #[test]
+fn settings_of_cgroup_v1_are_discarded_with_a_warning_on_v2() {
+    let cluster = &start();
+    let warning = "swappiness has no effect and the OOM killer stays enabled";
+    let options = ["-d", "-m", "64m", "--memory-swappiness", "10", "--oom-kill-disable"];
+    let started = try_run(cluster, &options, &["sleep", "1000"]);
+    assert!(started.err.contains(warning), "{}", started.err);
+    let id = started.ok();
+    let _ = cluster.gantry_on(NODE, &["update", "-m", "80m", id.trim()]).ok();
+    let _ = cluster.gantry_on(NODE, &["rm", "-f", id.trim()]).ok();
+
+    let service = "command: [sleep, '600'], stop_grace_period: 0s, mem_swappiness: 10, oom_kill_disable: true";
+    let manifest = format!("name: legacy\nservices:\n  search: {{ image: '{IMAGE}', {service} }}\n");
+    let file = cluster.manifest("legacy.yaml", &manifest);
+    let _ = cluster.gantry(&["apply", "-f", &file]).ok();
+    let _ = cluster.until_ready("search", 1);
+    if fs::exists("/sys/fs/cgroup/cgroup.controllers").unwrap() {
+        until("an event has the warning", || {
+            let events = cluster.gantry(&["events"]).out;
+            events.contains(warning).then_some(()).ok_or(events)
+        });
+    } else {
+        let read = [
+            "exec",
+            "search.1",
+            "--",
+            "cat",
+            "/sys/fs/cgroup/memory/memory.swappiness",
+        ];
+        assert_eq!(cluster.gantry(&read).ok(), "10\n");
+    }
+}
+
+#[test]
 fn containers_and_build_steps_have_a_default_limit_on_processes() {
     let cluster = &start();
     let read = "cat /sys/fs/cgroup/pids.max 2>/dev/null || cat /sys/fs/cgroup/pids/pids.max";

@@ -3,10 +3,11 @@
 use axum::response::Response;
 use gantry_model::container::Container;
 use gantry_model::limits::PIDS_UNLIMITED;
+use gantry_model::spec::Resources;
 use gantry_model::{ApiError, Cause, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::{
-    ContainerRequest, CreateContainerRequest, ImageRequest, RenameContainerRequest, UpdateContainerRequest,
+    ContainerRequest, CreateContainerRequest, Empty, ImageRequest, RenameContainerRequest, UpdateContainerRequest,
 };
 use gantry_rpc::status::to_error;
 use hyper::StatusCode;
@@ -16,6 +17,7 @@ use super::fields::{Fields, Warnings};
 use super::spec::{self, Creation, resources};
 use super::{find, missing};
 use crate::error::{Error, Result};
+use crate::options::cgroup_v2_warning;
 use crate::request::Request;
 use crate::{render, response};
 
@@ -24,8 +26,9 @@ pub(super) async fn create(mut request: Request) -> Result<Response> {
         mut spec,
         volumes,
         needs_image_command,
-        warnings,
+        mut warnings,
     } = spec::convert(request.json().await?)?;
+    warnings.extend(discarded_limits(&request, &spec.resources).await?);
     let name = request.query.get("name").map(|name| name.trim_start_matches('/'));
     spec.name = name.map(str::to_string);
     spec.platform = request.query.get("platform").map(str::to_string);
@@ -62,6 +65,15 @@ pub(super) async fn create(mut request: Request) -> Result<Response> {
         return Err(Error::or_no_such("image", &image)(error));
     }
     Err(or_name_conflict(&request, name.unwrap_or_default(), error).await)
+}
+
+/// Returns the warning for the limits that this node discards.
+async fn discarded_limits(request: &Request, limits: &Resources) -> Result<Option<String>> {
+    let Some(warning) = cgroup_v2_warning(limits) else {
+        return Ok(None);
+    };
+    let engine = request.engine().describe_engine(Empty {}).await?.into_inner();
+    Ok(engine.has_cgroup_v2.then(|| warning.to_string()))
 }
 
 /// Adds the default tag to a reference that has none.
@@ -104,7 +116,8 @@ pub(super) async fn rename(request: Request) -> Result<Response> {
 
 pub(super) async fn update(mut request: Request) -> Result<Response> {
     let body = request.json().await?;
-    let (update, warnings) = changes(&find(&request).await?, body)?;
+    let (update, mut warnings) = changes(&find(&request).await?, body)?;
+    warnings.extend(discarded_limits(&request, &Resources::from_proto(update.resources.clone())?).await?);
     request
         .engine()
         .update_container(update)

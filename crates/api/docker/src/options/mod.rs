@@ -8,7 +8,7 @@ pub mod ports;
 
 use gantry_model::container::Link;
 use gantry_model::spec::{
-    ContainerSpec, LogLimits, NamespaceMode, RestartCondition, RestartPolicy, User, UserNamespace,
+    ContainerSpec, LogLimits, NamespaceMode, Resources, RestartCondition, RestartPolicy, User, UserNamespace,
 };
 use gantry_model::{ApiError, MilliCpu};
 
@@ -21,6 +21,17 @@ const CPU_PERIOD_DEFAULT_US: u64 = 100_000;
 /// Returns the error for an invalid option value.
 pub fn invalid(option: &str, value: &str, reason: impl std::fmt::Display, hint: &str) -> ApiError {
     ApiError::invalid(format!("{option} {value}"), reason.to_string()).hint(hint)
+}
+
+/// Returns the warning for the settings that a node with cgroup v2 discards; `None` if there are none.
+#[must_use]
+pub const fn cgroup_v2_warning(resources: &Resources) -> Option<&'static str> {
+    match (resources.memory_swappiness.is_some(), resources.oom_kill_disable) {
+        (true, true) => Some("with cgroup v2, the memory swappiness has no effect and the OOM killer stays enabled"),
+        (true, false) => Some("with cgroup v2, the memory swappiness has no effect"),
+        (false, true) => Some("with cgroup v2, the OOM killer stays enabled"),
+        (false, false) => None,
+    }
 }
 
 /// Parses `USER[:GROUP]`.

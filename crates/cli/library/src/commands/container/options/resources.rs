@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use gantry_docker::options::cpu_quota;
+use gantry_docker::options::{cgroup_v2_warning, cpu_quota};
 use gantry_model::limits::PIDS_UNLIMITED;
 use gantry_model::spec::{BlockIo, ContainerSpec, MEMORY_LIMIT_MIN, Resources, SwapLimit, Ulimit};
 use gantry_model::{ApiError, ByteSize, MilliCpu};
 
+use crate::output;
 use crate::values::{invalid, pairs};
 
 // Resource limit options.
@@ -98,7 +99,7 @@ impl ResourceOptions {
         self.limits()
     }
 
-    /// Returns only the limits that `gantry update` can change.
+    /// Returns only the limits that `gantry update` can change, and warns of those that depend on the cgroup version.
     ///
     /// # Errors
     /// Fails if an option has an invalid value. The error names the option.
@@ -110,7 +111,7 @@ impl ResourceOptions {
             let reason = format!("{} bytes is below the minimum of 6 MiB", limit.0);
             return Err(invalid("--memory", text, reason, "use at least 6m"));
         }
-        Ok(Resources {
+        let limits = Resources {
             cpu_limit: self.cpu_limit()?,
             memory_limit,
             memory_reservation: bytes("--memory-reservation", self.memory_reservation.as_deref())?.unwrap_or_default(),
@@ -126,7 +127,11 @@ impl ResourceOptions {
             cpu_rt_period_us: self.cpu_rt_period,
             block_io: self.block_io()?.into(),
             ..Resources::default()
-        })
+        };
+        if let Some(warning) = cgroup_v2_warning(&limits) {
+            output::warn(warning);
+        }
+        Ok(limits)
     }
 
     fn cpu_limit(&self) -> Result<Option<MilliCpu>, ApiError> {

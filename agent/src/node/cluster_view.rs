@@ -6,7 +6,7 @@ use gantry_model::assignment::{
     FrontendAssignment, GatewayAssignment, NodeAssignment, PeerAssignment, PodAssignment, ReplicaAssignment,
     RouteAssignment,
 };
-use gantry_model::object::DataRecord;
+use gantry_model::object::{DataRecord, LABEL_INGRESS};
 use gantry_model::phase::Desired;
 use gantry_model::resource::Isolation;
 use gantry_model::{DataId, Name, NodeId, ReplicaId, ServiceId};
@@ -71,6 +71,13 @@ impl ClusterView {
     #[must_use]
     pub fn is_leased(&self) -> bool {
         self.replicas.values().any(|replica| replica.spec.is_leased())
+    }
+
+    /// Returns whether the operator has excluded this node from the ingress.
+    #[must_use]
+    pub fn is_excluded_from_ingress(&self) -> bool {
+        let label = self.node.as_ref().and_then(|node| node.labels.get(LABEL_INGRESS));
+        label.is_some_and(|value| value != "true")
     }
 
     /// Returns whether something that a pod of `before` can refer to may have changed.

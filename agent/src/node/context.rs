@@ -85,8 +85,16 @@ pub struct Shared {
 impl Shared {
     /// Takes what the ingress and the data path have counted, and queues the samples that are due.
     pub(crate) async fn report_demand(&self, occasion: Occasion) {
-        let (requests, connections) = tokio::join!(self.ingress.take_demand(), self.connection_demand.take());
-        let requests = requests.unwrap_or_else(|| self.demand.assume_in_use());
+        let (requests, mut connections) = tokio::join!(self.ingress.take_demand(), self.connection_demand.take());
+        let mut requests = requests.unwrap_or_else(|| self.demand.assume_in_use());
+        if self.cluster_view.load().is_excluded_from_ingress() {
+            // The leader ignores the requests of this node, but those that still drain must wake their services.
+            for (frontend, flow) in std::mem::take(&mut requests) {
+                let total = connections.entry(frontend).or_default();
+                total.active = total.active.saturating_add(flow.active);
+                total.waiting = total.waiting.saturating_add(flow.waiting);
+            }
+        }
         let samples = self.demand.record(&requests, &connections, occasion, self.clock.now());
         self.outbox.add_demand(samples);
     }

@@ -66,6 +66,8 @@ struct State {
     process: Option<Arc<Handle>>,
     /// The last applied configuration, or `None` if unknown.
     applied: Option<(IngressContent, NodeSettings)>,
+    /// The frontends last sent to a process that drains because the node is excluded.
+    draining: Option<IngressContent>,
     /// Current errors of the ingress.
     problems: Vec<String>,
 }
@@ -153,7 +155,13 @@ impl NodeIngress {
             gateway_address: bridge.map(IpAddr::V4),
         };
         let mut state = self.state.lock().await;
-        let updated = state.reconcile(spec, content, settings).await;
+        state.adopt(spec).await;
+        let updated = match state.process.clone() {
+            Some(process) if cluster_view.is_excluded_from_ingress() && process.is_current(&spec.config) => {
+                state.drain(&process, IngressContent::frontends_of(cluster_view)).await
+            }
+            Some(_) | None => state.reconcile(spec, content, settings).await,
+        };
         self.follow(&state);
         let updated = updated.map_err(|error| with_source(&error));
         faults::record("update the ingress routing table", &updated);
@@ -300,7 +308,9 @@ impl NodeSettings {
 impl State {
     fn clear_if_exited(&mut self) {
         if self.process.as_ref().is_some_and(|process| process.has_exited()) {
-            tracing::warn!("ingress process exited");
+            if self.draining.is_none() {
+                tracing::warn!("ingress process exited");
+            }
             *self = Self::default();
         }
     }
@@ -330,13 +340,23 @@ impl State {
         !process.needs_resync()
     }
 
+    /// Lets the process of an excluded node finish its requests, which may wait for the endpoints in `frontends`.
+    async fn drain(&mut self, process: &Handle, frontends: IngressContent) -> Result<(), ProcessError> {
+        self.applied = None;
+        self.problems.clear();
+        let delta = frontends.delta_from(self.draining.take().as_ref());
+        process.exclude(delta).await?;
+        self.draining = Some(frontends);
+        Ok(())
+    }
+
     async fn reconcile(
         &mut self,
         spec: &ProcessSpec,
         content: IngressContent,
         settings: NodeSettings,
     ) -> Result<(), ProcessError> {
-        self.adopt(spec).await;
+        self.draining = None;
         let process = match &self.process {
             None if content.is_empty() => return Ok(()),
             Some(process) if content.is_empty() => {
@@ -344,7 +364,11 @@ impl State {
                 *self = Self::default();
                 return Ok(());
             }
-            Some(process) if process.is_current(&spec.config) => Arc::clone(process),
+            Some(process)
+                if process.is_current(&spec.config) && (self.applied.is_some() || !process.is_excluded().await?) =>
+            {
+                Arc::clone(process)
+            }
             Some(_) | None => {
                 let started = Arc::new(Handle::start(&spec.socket, spec.config.clone()).await?);
                 spec.limit(&started).await;

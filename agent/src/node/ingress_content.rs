@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use gantry_ingress::{SnapshotDelta, external_name};
 use gantry_model::assignment::{FrontendAssignment, GatewayAssignment, RouteAssignment};
-use gantry_model::object::{DataRecord, LABEL_INGRESS};
+use gantry_model::object::DataRecord;
 use gantry_model::spec::{IngressRule, SecretRef};
 use gantry_model::{DataId, ServiceId};
 use imbl::OrdMap;
@@ -26,6 +26,15 @@ pub(super) struct IngressContent {
 }
 
 impl IngressContent {
+    /// Selects only the frontends that rules lead to, whose endpoints an excluded node still receives.
+    pub(super) fn frontends_of(view: &ClusterView) -> Self {
+        let mut content = Self::default();
+        for frontend in view.services.values().filter(|frontend| frontend.ingress.is_some()) {
+            content.frontends.insert(frontend.id, Arc::clone(frontend));
+        }
+        content
+    }
+
     /// Returns whether there is nothing to serve.
     pub(super) fn is_empty(&self) -> bool {
         self.frontends.is_empty() && self.routes.is_empty() && self.gateways.is_empty()
@@ -81,8 +90,7 @@ pub(super) struct IngressSelection {
 impl IngressSelection {
     /// Follows a view. Nothing is selected if the operator has excluded this node from the ingress.
     pub(super) fn update(&mut self, view: &ClusterView) {
-        let label = view.node.as_ref().and_then(|node| node.labels.get(LABEL_INGRESS));
-        if label.is_some_and(|value| value != "true") {
+        if view.is_excluded_from_ingress() {
             *self = Self::default();
             return;
         }

@@ -298,16 +298,8 @@ fn a_service_sleeps_through_a_power_cut_and_a_restart_of_its_agent() {
     assert_eq!(answer.ok(), "1\n");
 }
 
-#[test]
-fn an_upload_that_outlasts_an_upgrade_of_the_ingress_wakes_its_service() {
-    let cluster = &start(
-        1,
-        1,
-        &SLEEPING_WEB.replace("port: 80 }", "port: 80, body_buffer: true }"),
-    );
-    let other_build = cluster.dir().join("gantry");
-    std::fs::copy(binary(), &other_build).expect("the program can be copied");
-    until_asleep(cluster, "web");
+/// Starts a request that the ingress of `h2` has accepted. Its body ends with [`finish`].
+fn start_upload(cluster: &Cluster) -> Child {
     let mut command = cluster.lab.command("h1");
     command.args("curl -fsSv --noproxy * -m 90 --expect100-timeout 90 -H Host:web.test -X POST -T -".split(' '));
     command.arg(format!("http://{}/cgi-bin/visits", Lab::address("h2")));
@@ -322,20 +314,69 @@ fn an_upload_that_outlasts_an_upgrade_of_the_ingress_wakes_its_service() {
         .map_while(Result::ok)
         .any(|line| line.contains("100 Continue"));
     assert!(is_accepted);
+    upload
+}
+
+fn until_ingress_processes(cluster: &Cluster, count: usize) {
+    until(&format!("{count} ingress processes have been confined"), || {
+        let found = cluster
+            .lab
+            .exec("h2", &["pgrep", "-u", "65520", "-f", "^gantry ingress serve"])
+            .out;
+        (found.lines().count() == count).then_some(()).ok_or(found)
+    });
+}
+
+#[test]
+fn an_upload_that_outlasts_an_upgrade_of_the_ingress_wakes_its_service() {
+    let cluster = &start(
+        1,
+        1,
+        &SLEEPING_WEB.replace("port: 80 }", "port: 80, body_buffer: true }"),
+    );
+    let other_build = cluster.dir().join("gantry");
+    std::fs::copy(binary(), &other_build).expect("the program can be copied");
+    until_asleep(cluster, "web");
+    let upload = start_upload(cluster);
 
     cluster.process("agent", "h2").kill();
     cluster.start_agent_from("h2", &other_build.to_string_lossy());
-    let until_processes = |count: usize| {
-        until(&format!("{count} ingress processes have been confined"), || {
-            let found = cluster
-                .lab
-                .exec("h2", &["pgrep", "-u", "65520", "-f", "^gantry ingress serve"])
-                .out;
-            (found.lines().count() == count).then_some(()).ok_or(found)
-        });
-    };
-    until_processes(2);
+    until_ingress_processes(cluster, 2);
     // This closes curl's input, which ends the body.
     assert_eq!(finish(upload).ok().trim(), "1");
-    until_processes(1);
+    until_ingress_processes(cluster, 1);
+}
+
+#[test]
+fn an_upload_that_outlasts_the_exclusion_of_its_node_wakes_its_service() {
+    let cluster = &start(
+        1,
+        1,
+        &SLEEPING_WEB.replace("port: 80 }", "port: 80, body_buffer: true }"),
+    );
+    let set_ingress = |is_included: bool| {
+        let label = format!("gantry.ingress={is_included}");
+        let _ = cluster.gantry(&["node", "update", "h2", "--label-add", &label]).ok();
+        until(&format!("the listener follows {label}"), || {
+            // A probe wakes no service.
+            let probe = finish(send(cluster, "/", &["-A", "kube-probe/1.34"]));
+            ((probe.code == 0) == is_included).then_some(()).ok_or(probe.err)
+        });
+    };
+    until_asleep(cluster, "web");
+    let first = start_upload(cluster);
+    let second = start_upload(cluster);
+
+    set_ingress(false);
+    cluster.process("agent", "h2").kill();
+    cluster.start_agent("h2");
+    assert_eq!(finish(first).ok().trim(), "1");
+
+    // A new process listens while the excluded one still drains.
+    set_ingress(true);
+    assert_eq!(finish(second).ok().trim(), "2");
+    until_ingress_processes(cluster, 1);
+
+    set_ingress(false);
+    until_ingress_processes(cluster, 0);
 }

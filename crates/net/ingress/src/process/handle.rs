@@ -130,6 +130,25 @@ impl Handle {
         Ok(())
     }
 
+    /// Makes the process stop listening and exit once it has drained. Until then, each call updates the endpoints of its frontends, but
+    /// no rule. Replaced processes are stopped, because they may outlive this handle.
+    ///
+    /// # Errors
+    /// Fails if the process is unreachable or rejects the update.
+    pub async fn exclude(&self, delta: SnapshotDelta) -> Result<(), ProcessError> {
+        self.predecessors.stop_all().await;
+        let request = Request::Exclude(Box::new(delta));
+        self.process.call::<Vec<String>>(request).await.map(drop)
+    }
+
+    /// Returns whether any agent has called [`Self::exclude`]. Such a process never listens again.
+    ///
+    /// # Errors
+    /// Fails if the process is unreachable.
+    pub async fn is_excluded(&self) -> Result<bool, ProcessError> {
+        self.process.call(Request::IsExcluded).await
+    }
+
     /// Requests that the process drain its connections and exit.
     ///
     /// # Errors

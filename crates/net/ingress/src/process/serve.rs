@@ -14,7 +14,7 @@ use super::wire::{Request, Response};
 use crate::certificates::Certificates;
 use crate::ingress::{Config, Ingress, IngressError};
 use crate::limits::BUFFERING_DRAIN_TIMEOUT;
-use crate::snapshot::SnapshotDelta;
+use crate::snapshot::{IngressSnapshot, SnapshotDelta};
 use crate::table::Table;
 use crate::with_source;
 
@@ -22,6 +22,9 @@ use crate::with_source;
 /// shutdown of its HTTP/2 connection starts a request later.
 const ROUTING_TIMEOUT: Duration = Duration::from_secs(60);
 const _: () = assert!(BUFFERING_DRAIN_TIMEOUT.as_secs() < ROUTING_TIMEOUT.as_secs());
+
+/// How long the requests of an excluded node may wait for endpoints. Its rules are frozen, so they must not stay in use for ever.
+const EXCLUSION_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Interval between checks for remaining connections.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -50,6 +53,7 @@ pub async fn run(env: Arc<dyn Env>, confine: fn() -> std::io::Result<()>) -> Res
         certificates: Mutex::default(),
         shutdown: CancellationToken::new(),
         stopped: CancellationToken::new(),
+        excluded: CancellationToken::new(),
     });
     tokio::spawn(limit_log());
     let drained = CancellationToken::new();
@@ -82,6 +86,8 @@ struct Server {
     shutdown: CancellationToken,
     /// Cancelled when the agent stops the process.
     stopped: CancellationToken,
+    /// Cancelled when the node is excluded from the ingress. Unlike after `shutdown`, a restarted agent still adopts the process.
+    excluded: CancellationToken,
 }
 
 impl Service for Server {
@@ -91,7 +97,13 @@ impl Service for Server {
 
     async fn call(&self, request: Request) -> Result<Response, IngressError> {
         match request {
-            Request::Change(change) => self.apply_delta(*change).await,
+            Request::Change(change) => self.apply_delta(|_| *change).await,
+            Request::Exclude(change) => {
+                let response = self.apply_delta(|snapshot| snapshot.keeping_rules(*change)).await;
+                self.excluded.cancel();
+                response
+            }
+            Request::IsExcluded => Ok(Response::IsExcluded(self.excluded.is_cancelled())),
             Request::Flush => {
                 drop(self.certificates.lock().await);
                 Ok(Response::Flushed)
@@ -117,8 +129,12 @@ impl Service for Server {
 }
 
 impl Server {
-    async fn apply_delta(&self, change: SnapshotDelta) -> Result<Response, IngressError> {
+    async fn apply_delta(
+        &self,
+        change: impl FnOnce(&IngressSnapshot) -> SnapshotDelta + Send,
+    ) -> Result<Response, IngressError> {
         let mut current = self.certificates.lock().await;
+        let change = change(self.ingress.table().snapshot());
         let table = self.ingress.table().updated(change);
         let (certificates, mut problems) = current.updated(table.snapshot());
         current.clone_from(&certificates);
@@ -127,19 +143,28 @@ impl Server {
         Ok(Response::Changed(problems))
     }
 
-    /// After the shutdown, cancels `drained` once no request needs the routes any more, or they have expired.
+    /// After the shutdown or the exclusion, cancels `drained` once no request needs the routes any more, or they have expired.
     async fn finish_requests(self: Arc<Self>, drained: CancellationToken) {
-        self.shutdown.cancelled().await;
+        self.shutdown.run_until_cancelled(self.excluded.cancelled()).await;
         tokio::select! {
             () = self.ingress.drain(Duration::MAX) => {}
             () = self.expire_routes() => {}
         }
+        // The agent calls an excluded process until the process exits, is replaced or is stopped.
+        self.shutdown.run_until_cancelled(self.drain()).await;
         drained.cancel();
     }
 
-    /// Completes [`ROUTING_TIMEOUT`] after the agent has stopped the process. An agent that is absent may return at any time.
+    /// Completes [`ROUTING_TIMEOUT`] after the agent has stopped the process, or the exclusion has timed out. An agent that is absent may
+    /// return at any time.
     async fn expire_routes(&self) {
-        self.stopped.cancelled().await;
+        self.stopped
+            .run_until_cancelled(tokio::time::sleep(EXCLUSION_TIMEOUT))
+            .await;
+        // A replaced process gets the current rules, even if it was excluded before.
+        if self.shutdown.is_cancelled() {
+            self.stopped.cancelled().await;
+        }
         self.ingress.end_updates();
         tokio::time::sleep(ROUTING_TIMEOUT).await;
     }
@@ -147,10 +172,13 @@ impl Server {
     /// Waits until the last connection has closed. There is no deadline, because streams may last for days.
     async fn drain(&self) {
         self.ingress.end_updates();
+        let mut certificates = self.certificates.lock().await;
+        *certificates = Certificates::default();
         if let Err(error) = self.ingress.apply(Table::default(), Certificates::default()).await {
             tracing::warn!(%error, "failed to remove the routes");
             return;
         }
+        drop(certificates);
         while self.ingress.connections() > 0 {
             tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }

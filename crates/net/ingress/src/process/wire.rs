@@ -20,6 +20,9 @@ pub(super) enum Request {
     TakeDemand,
     /// A long poll. The response is whether a request needs a wake-up.
     WaitForDemand,
+    /// Stops listening for good, and applies a delta of the frontends without changing their rules. It is repeated for each delta.
+    Exclude(Box<SnapshotDelta>),
+    IsExcluded,
     Shutdown,
 }
 
@@ -34,5 +37,6 @@ pub(super) enum Response {
     Counts(ResponseCounts),
     Demand(BTreeMap<ServiceId, Flow>),
     NeedsWakeUp(bool),
+    IsExcluded(bool),
     ShuttingDown,
 }

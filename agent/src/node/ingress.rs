@@ -342,6 +342,9 @@ impl State {
 
     /// Lets the process of an excluded node finish its requests, which may wait for the endpoints in `frontends`.
     async fn drain(&mut self, process: &Handle, frontends: IngressContent) -> Result<(), ProcessError> {
+        if self.draining.as_ref().is_some_and(|sent| sent.is_same_as(&frontends)) {
+            return Ok(());
+        }
         self.applied = None;
         self.problems.clear();
         let delta = frontends.delta_from(self.draining.take().as_ref());

@@ -99,9 +99,9 @@ impl Service for Server {
         match request {
             Request::Change(change) => self.apply_delta(|_| *change).await,
             Request::Exclude(change) => {
-                let response = self.apply_delta(|snapshot| snapshot.keeping_rules(*change)).await;
+                // An agent whose call has timed out must not take this for a process that still listens.
                 self.excluded.cancel();
-                response
+                self.apply_delta(|snapshot| snapshot.keeping_rules(*change)).await
             }
             Request::IsExcluded => Ok(Response::IsExcluded(self.excluded.is_cancelled())),
             Request::Flush => {

@@ -163,7 +163,9 @@ pub(super) async fn prepare_container(
 
 async fn warn_of_discarded_limits(shared: &Shared, item: &ReplicaAssignment, target: &Container) {
     if let Some(warning) = cgroup_v2_warning(&target.resources)
-        && blocking(Layout::detect).await.is_ok_and(|layout| layout.is_v2())
+        && blocking(Layout::detect)
+            .await
+            .is_ok_and(|layout| layout.has_memory_v2())
     {
         shared.outbox.warn(item.id, warning.to_string());
     }

@@ -18,7 +18,7 @@ pub(super) async fn describe(service: &NodeService) -> EngineInfo {
         version: env!("CARGO_PKG_VERSION").to_string(),
         arch: gantry_image_spec::host_architecture().to_string(),
         kernel: rustix::system::uname().release().to_string_lossy().into_owned(),
-        has_cgroup_v2: cgroups.is_v2(),
+        has_cgroup_v2: cgroups.has_memory_v2(),
         data_dir: service.diagnostics.data_dir.display().to_string(),
         docker_socket: socket.unwrap_or_default(),
         now_ms: service.shared.clock.now().millis(),

@@ -222,6 +222,12 @@ impl Layout {
     pub fn is_v2(&self) -> bool {
         self.v1.is_empty() && self.v2.is_some()
     }
+
+    /// Returns whether the memory controller is in the unified hierarchy. Others may not be, such as the `net_cls` of a VPN client.
+    #[must_use]
+    pub fn has_memory_v2(&self) -> bool {
+        matches!(self.hierarchy(Controller::Memory), Ok(Hierarchy::V2(_)))
+    }
 }
 
 #[cfg(test)]
@@ -262,6 +268,14 @@ mod tests {
         assert_eq!(layout.unified(), None);
         let unified = Path::new("/sys/fs/cgroup/unified");
         assert_eq!(layout.hierarchy(Controller::HugeTlb).ok(), Some(Hierarchy::V2(unified)));
+    }
+
+    #[test]
+    fn another_controller_in_v1_leaves_memory_in_v2() {
+        let table = HYBRID.replace("rw,memory", "rw,net_cls");
+        let layout = Layout::from_table(&table, |_| "memory pids\n".to_string());
+        assert!(layout.has_memory_v2() && !layout.is_v2());
+        assert!(!Layout::from_table(HYBRID, |_| String::new()).has_memory_v2());
     }
 
     #[test]

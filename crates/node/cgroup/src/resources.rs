@@ -36,7 +36,7 @@ impl Limits {
     /// Removes the swappiness and `oom_kill_disable` if the node has cgroup v2, which has neither. Docker discards them too.
     #[must_use]
     pub fn for_layout(mut self, layout: &Layout) -> Self {
-        if layout.is_v2() {
+        if layout.has_memory_v2() {
             self.memory.swappiness = None;
             self.memory.oom_kill_disable = None;
         }

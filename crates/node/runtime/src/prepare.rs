@@ -358,7 +358,7 @@ fn remove_previous_cgroup(input: &LaunchInput<'_>, layout: &Layout) -> Result<()
 fn create_cgroup(input: &LaunchInput<'_>, layout: &Layout, devices: DevicePolicy) -> Result<CgroupPlan, LaunchError> {
     let mut limits = Limits::of(input.resources)?.for_layout(layout);
     limits.devices = Some(devices);
-    limits.memory.oom_group = (input.options.oom_kills_container && layout.is_v2()).then_some(true);
+    limits.memory.oom_group = (input.options.oom_kills_container && layout.has_memory_v2()).then_some(true);
     if layout.is_v2() {
         remove_previous_cgroup(input, layout)?;
     }

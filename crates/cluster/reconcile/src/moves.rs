@@ -4,17 +4,19 @@
 
 use std::collections::BTreeSet;
 
-use gantry_model::object::{NodeStatus, Replica, VolumeRecord};
+use gantry_model::object::{NodeStatus, Replica, Service, Slot, VolumeRecord};
 use gantry_model::phase::Desired;
 use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
-use gantry_model::{ByteSize, DurationMs, NodeId};
+use gantry_model::{ByteSize, DurationMs, NodeId, ServiceId};
 use gantry_state::State;
 
+use crate::budget::Budget;
+use crate::desired::wanted;
 pub use crate::drained_volumes::DrainedVolume;
 pub use crate::move_error::{MoveError, TargetProblem};
 pub use crate::move_group::{MoveGroup, is_evacuating, users, volumes_to_drain};
 use crate::plan::View;
-use crate::{budget, fence};
+use crate::{budget, fence, volumes};
 
 /// Returns a user that may keep running while its node is unreachable.
 #[must_use]
@@ -59,6 +61,53 @@ pub fn users_blocker(state: &State, node: NodeId, keys: &BTreeSet<String>) -> Op
     })
 }
 
+/// Returns the latest other move that keeps a replica out of service, of a service that `record` would take another replica from.
+/// A service with a disruption budget is left to that.
+#[must_use]
+pub fn preceding_move<'a>(state: &'a State, record: &VolumeMove) -> Option<&'a VolumeMove> {
+    if record.transfer.origin != Origin::Source {
+        return None;
+    }
+    let mut serving = users(state, record.transfer.source, &record.keys);
+    serving.retain(|replica| budget::serves(state, replica));
+    let services: BTreeSet<ServiceId> = serving.iter().map(|replica| replica.service).collect();
+    services
+        .into_iter()
+        .filter_map(|id| state.service(id))
+        .filter(|service| Budget::of(state, service).is_none())
+        .flat_map(|service| disrupting_moves(state, service))
+        .max_by_key(|other| other.phase_since)
+}
+
+/// Returns the moves that stop a slot of the service, or have stopped one that does not serve again yet.
+fn disrupting_moves<'a>(state: &'a State, service: &Service) -> Vec<&'a VolumeMove> {
+    let serving: BTreeSet<Slot> = state
+        .replicas_of(service.id)
+        .filter(|replica| budget::serves(state, replica))
+        .map(|replica| replica.slot)
+        .collect();
+    let mut moves = Vec::new();
+    for slot in wanted(state, service).slots {
+        let keys = volumes::group_keys(state, service, &service.spec, slot);
+        for record in keys.iter().filter_map(|key| state.move_of(key)) {
+            let is_disrupting = match record.phase {
+                MovePhase::Stopping | MovePhase::Finalizing | MovePhase::Activating => true,
+                MovePhase::Retiring | MovePhase::Done | MovePhase::Aborted => !serving.contains(&slot),
+                MovePhase::Copying | MovePhase::Standby | MovePhase::Recovering => false,
+            };
+            moves.extend(is_disrupting.then_some(record));
+        }
+    }
+    moves
+}
+
+fn describe_preceding_move(state: &State, record: &VolumeMove) -> Option<String> {
+    let transfer = &preceding_move(state, record)?.transfer;
+    Some(format!(
+        "waiting for another replica to be ready after the move of {transfer}"
+    ))
+}
+
 /// Describes a move and its progress in one line.
 #[must_use]
 pub fn describe(state: &State, record: &VolumeMove) -> String {
@@ -68,7 +117,9 @@ pub fn describe(state: &State, record: &VolumeMove) -> String {
     let detail = match record.phase {
         MovePhase::Copying => match state.awaited_image(record) {
             Some(report) => Some(report.message.clone()),
-            None => stop_blocker(state, record).or(progress),
+            None => stop_blocker(state, record)
+                .or_else(|| describe_preceding_move(state, record))
+                .or(progress),
         },
         MovePhase::Aborted => record.failure.clone(),
         MovePhase::Standby if state.holds_users(record) => Some("the original is lost".to_string()),

@@ -170,6 +170,40 @@ fn describe_as(cluster: &Cluster, host: &str, id: &str) -> String {
     cluster.lab.exec(host, &["sh", "-c", &script]).ok()
 }
 
+/// Each replica has an anonymous volume, as from an image's `VOLUME`, and takes a while to become ready.
+const SLOW_STARTERS: &str = r#"
+name: shop
+services:
+  web:
+    image: busybox:v1
+    command: [sh, -c, "date >> /cache/starts; sleep 3; touch /ready; exec sleep 100000"]
+    healthcheck: { test: [CMD, test, -e, /ready], interval: 500ms, start_period: 1m, start_interval: 500ms }
+    volumes: [/cache]
+    stop_grace_period: 0s
+    deploy: { replicas: 2, update_config: { monitor: 0s } }
+"#;
+
+#[test]
+fn a_drain_moves_the_replicas_of_a_service_one_at_a_time() {
+    let cluster = Cluster::start(SHAPE);
+    cluster.import_replicated_busybox();
+    let _ = cluster.gantry(&["node", "pause", "h3"]).ok();
+    let path = cluster.manifest("shop.yaml", SLOW_STARTERS);
+    let _ = cluster.gantry(&["apply", "-f", &path, "--wait"]).ok();
+    let _ = cluster.gantry(&["node", "activate", "h3"]).ok();
+    let _ = cluster.gantry(&["node", "drain", "h2"]).ok();
+    for moved in 1..=2 {
+        until(&format!("{moved} replicas are ready on h3"), || {
+            let replicas = cluster.replicas("web")?;
+            let ready = replicas.iter().filter(|replica| replica["observed"]["ready"] == true);
+            let hosts: Vec<String> = ready.map(|replica| cluster.host_of(replica)).collect();
+            assert!(!hosts.is_empty(), "no replica is ready: {replicas:?}");
+            let on_target = hosts.iter().filter(|host| *host == "h3").count();
+            (on_target >= moved).then_some(()).ok_or(format!("{hosts:?}"))
+        });
+    }
+}
+
 #[test]
 fn a_shared_volume_moves_under_writes_and_returns_with_a_drain() {
     let shop = Shop::start(Cluster::start(SHAPE));

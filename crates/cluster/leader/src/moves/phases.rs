@@ -22,7 +22,9 @@ use gantry_model::object::Node;
 use gantry_model::volume_move::{CopyState, MovePhase, Origin, VolumeMove};
 use gantry_model::{DurationMs, NodeId, Timestamp};
 use gantry_reconcile::View;
-use gantry_reconcile::moves::{MoveError, MoveGroup, is_evacuating, is_given_up, stop_blocker, unfenced_user, users};
+use gantry_reconcile::moves::{
+    MoveError, MoveGroup, is_evacuating, is_given_up, preceding_move, stop_blocker, unfenced_user, users,
+};
 use gantry_state::{State, Transaction};
 
 use super::recovery::{self, reported};
@@ -31,6 +33,10 @@ use crate::volumes::csi_backups;
 
 /// How long some users stay stopped while a disruption budget keeps another one running.
 const STOP_WAIT_MAX: DurationMs = DurationMs::secs(60);
+
+/// How long a move waits for one phase of the move of another replica of its service, or for that replica to be ready. One that keeps
+/// failing must not block a drain.
+const TURN_WAIT_MAX: DurationMs = DurationMs::secs(300);
 
 /// Returns the move's next step, if it is due.
 pub(super) fn advance(view: &View<'_>, record: &VolumeMove) -> Option<Transaction> {
@@ -128,7 +134,7 @@ fn next_phase_of_move(view: &View<'_>, record: &VolumeMove) -> Result<Option<Mov
     let on_target = reported(state, record.transfer.target, record);
     let next = if record.phase == MovePhase::Copying {
         let is_synced = on_source == Some(CopyState::Offered) && on_target == Some(CopyState::Synced);
-        (is_synced && stop_blocker(state, record).is_none()).then_some(MovePhase::Stopping)
+        (is_synced && may_stop_users(view, record)).then_some(MovePhase::Stopping)
     } else if record.phase == MovePhase::Stopping {
         have_users_stopped(view, record)?.then_some(MovePhase::Finalizing)
     } else {
@@ -140,6 +146,12 @@ fn next_phase_of_move(view: &View<'_>, record: &VolumeMove) -> Result<Option<Mov
         check_group(state, record)?;
     }
     Ok(next)
+}
+
+/// Returns whether it is this move's turn: the replicas of a service move one at a time, unless its budget decides.
+fn may_stop_users(view: &View<'_>, record: &VolumeMove) -> bool {
+    stop_blocker(view.state, record).is_none()
+        && preceding_move(view.state, record).is_none_or(|other| view.now.since(other.phase_since) > TURN_WAIT_MAX)
 }
 
 /// Like [`next_phase_of_move`], for a promotion, a restore or an adoption.

@@ -87,6 +87,27 @@ fn a_pinned_replica_survives_an_outage_until_its_volume_is_abandoned() {
 }
 
 #[test]
+fn commands_report_replicas_that_are_pinned_to_a_down_node() {
+    let cluster = start(ClusterSpec {
+        agents: 1,
+        lease_s: 5,
+        ..SHAPE
+    });
+    let manifest = "name: shop
+services:
+  web: {image: 'busybox:v1', command: [sleep, '100000'], volumes: [/data], deploy: {replicas: 2}}
+";
+    let path = cluster.manifest("shop.yaml", manifest);
+    let _ = cluster.gantry(&["compose", "-f", &path, "up", "--wait"]).ok();
+    cluster.process("agent", "h2").kill();
+    until_output(&cluster, &["ps"], "node h2 is down");
+
+    let up = cluster.gantry(&["compose", "-f", &path, "up", "-d"]);
+    assert!(up.err.contains("Service shop-web Unknown"), "{up:?}");
+    assert!(up.err.contains("gantry explain shop/web"), "{up:?}");
+}
+
+#[test]
 fn services_that_share_a_volume_stay_on_one_node() {
     let cluster = start(SHAPE);
     let services = |writer: &str, reader: &str| {

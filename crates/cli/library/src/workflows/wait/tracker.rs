@@ -6,7 +6,7 @@ use futures::stream::{self, LocalBoxStream};
 use futures::{FutureExt, StreamExt};
 use gantry_client::{Client, Listed, Query, Update, Watch};
 use gantry_env::{Env, System};
-use gantry_model::object::{ConditionReason, Replica, Service, ServiceStatus};
+use gantry_model::object::{ConditionReason, NodeStatus, Replica, Service, ServiceStatus};
 use gantry_model::phase::Desired;
 use gantry_model::{ApiError, DurationMs, ErrorCode, Name};
 use gantry_proto::api::{Empty, ExplainRequest};
@@ -111,7 +111,17 @@ impl Tracker {
         if names.is_empty() {
             return Ok(());
         }
+        if goal == Goal::Started && !names.is_disjoint(&self.unchanged) {
+            self.read_down_nodes().await;
+        }
         Wait::new(self, Some(names), goal).run().await
+    }
+
+    /// Records which nodes are down. If the nodes cannot be listed, the wait relies on the reports of the replicas.
+    async fn read_down_nodes(&mut self) {
+        let nodes = Box::pin(self.client.nodes()).await.unwrap_or_default();
+        let down = nodes.iter().filter(|node| node.status == NodeStatus::Down);
+        self.view.down_nodes = down.map(|node| node.id).collect();
     }
 
     /// Like [`Self::wait`], for all services of the namespace.

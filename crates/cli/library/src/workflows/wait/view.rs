@@ -9,7 +9,7 @@ use gantry_env::{Env, System};
 use gantry_model::object::{ConditionKind, ConditionReason, Replica, Service, ServiceStatus, Slot, Suspension};
 use gantry_model::phase::{Desired, Health, Phase, StateReason};
 use gantry_model::spec::{DependencyCondition, Mode, RestartCondition};
-use gantry_model::{DurationMs, Name, ReplicaId};
+use gantry_model::{DurationMs, Name, NodeId, ReplicaId};
 
 use super::display::Progress;
 use super::seen::{Goal, Seen};
@@ -36,6 +36,8 @@ pub struct View {
     pub services: BTreeMap<Name, Seen>,
     /// By service name.
     pub replicas: BTreeMap<Name, BTreeMap<ReplicaId, Replica>>,
+    /// The nodes that were down when the wait began. The last reports of their replicas are stale.
+    pub down_nodes: BTreeSet<NodeId>,
 }
 
 impl View {
@@ -179,6 +181,9 @@ impl View {
 
     /// Returns the progress of a service whose containers have started.
     fn started(&self, seen: &Seen) -> Progress {
+        if self.is_unreachable(seen) {
+            return Progress::Warned("Unknown", "all its replicas are on nodes that are down".to_string());
+        }
         let mut current = self.current(seen);
         // Between two crashes, a container without a check is ready for a moment.
         let is_looping = |replica: &Replica| {
@@ -201,6 +206,13 @@ impl View {
             Some(degraded) => Progress::Warned("Running", degraded.message.to_string()),
             None => Progress::Done("Started"),
         }
+    }
+
+    /// Returns whether the service has active replicas, and all are on nodes that are down.
+    fn is_unreachable(&self, seen: &Seen) -> bool {
+        let mut active = self.current(seen).filter(|replica| replica.is_active()).peekable();
+        active.peek().is_some()
+            && active.all(|replica| replica.node.is_some_and(|node| self.down_nodes.contains(&node)))
     }
 
     /// Returns the progress of a service whose replicas are ready, unless it is still open whether they work.
@@ -391,7 +403,7 @@ mod tests {
         for (id, (slot, revision, desired, phase)) in (1..).zip(replicas) {
             let replica = json!({
                 "id": ReplicaId(id), "service": ServiceId(1), "namespace": "shop", "service_name": "web",
-                "slot": { "index": slot }, "revision": revision, "node": gantry_model::NodeId(1), "desired": desired,
+                "slot": { "index": slot }, "revision": revision, "node": NodeId(1), "desired": desired,
                 "observed": { "phase": phase }, "created_at": id,
             });
             view.set_replica(from_value(replica).expect("a replica"));

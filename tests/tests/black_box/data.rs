@@ -105,6 +105,8 @@ services:
     let up = cluster.gantry(&["compose", "-f", &path, "up", "-d"]);
     assert!(up.err.contains("Service shop-web Unknown"), "{up:?}");
     assert!(up.err.contains("gantry explain shop/web"), "{up:?}");
+
+    until_output(&cluster, &["doctor"], "volumes: ignore");
 }
 
 #[test]

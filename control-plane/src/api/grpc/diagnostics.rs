@@ -19,6 +19,7 @@ use gantry_model::Timestamp;
 use gantry_model::assignment::{Assignment, AssignmentKey};
 use gantry_model::object::{Node, NodeStatus, Replica, Service};
 use gantry_model::phase::Phase;
+use gantry_model::spec::LocalKind;
 use gantry_proto::Convert;
 use gantry_proto::api::diagnostics_client::DiagnosticsClient;
 use gantry_proto::api::diagnostics_server::Diagnostics;
@@ -305,14 +306,35 @@ fn volume_findings(state: &State) -> Vec<VolumeFinding> {
     let mut findings = gantry_leader::volumes::retention::findings(state);
     findings.extend(gantry_leader::attachments::findings(state));
     findings.sort_by_key(|finding| !finding.is_blocking);
-    let encoded = findings.into_iter().take(WORKLOADS_MAX).map(|finding| VolumeFinding {
+    let encoded = findings.into_iter().map(|finding| VolumeFinding {
         object: finding.object,
         reason: finding.reason,
         remedy: finding.remedy.text,
         remedies: finding.remedy.remedies.to_proto(),
         is_blocking: finding.is_blocking,
     });
-    encoded.collect()
+    let pinned = state.services().filter_map(anonymous_pin_finding);
+    encoded.chain(pinned).take(WORKLOADS_MAX).collect()
+}
+
+/// Warns of a service with several replicas that only anonymous volumes pin, often through a `VOLUME` of its base image.
+fn anonymous_pin_finding(service: &Service) -> Option<VolumeFinding> {
+    const REASON: &str = "its replicas do not fail over: anonymous volumes, such as a VOLUME of the image, pin them";
+    const REMEDY: &str = "if the data is disposable, set `x-gantry: {placement: {volumes: ignore}}`; \
+                          otherwise keep the data in a named volume with `per_slot`";
+    let spec = &service.spec;
+    if service.deleting || !spec.is_pinned() || spec.mode.slots().is_none_or(|slots| slots < 2) {
+        return None;
+    }
+    let is_only_anonymous = spec
+        .local_data(&service.namespace)
+        .all(|(kind, _)| matches!(kind, LocalKind::Anonymous | LocalKind::Memory));
+    is_only_anonymous.then(|| VolumeFinding {
+        object: format!("service {}/{}", service.namespace, service.name),
+        reason: REASON.to_string(),
+        remedy: REMEDY.to_string(),
+        ..VolumeFinding::default()
+    })
 }
 
 fn volumes(state: &State, now: Timestamp) -> Vec<VolumeDiagnosis> {

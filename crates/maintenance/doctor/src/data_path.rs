@@ -13,7 +13,7 @@ use super::findings::{Check, Status};
 use super::survey::{Survey, object};
 
 /// Time that a node needs to exchange routes and keys, and to fall back from direct routing to VXLAN after three probes 5 s apart.
-const SETTLE_MS: u64 = 20_000;
+pub const SETTLE_MS: u64 = 20_000;
 
 const INSPECT_HOST: &str = "look for a firewall, a routing rule or a sysctl of the node that drops the packets of replicas, and read \
                             `journalctl -u gantry-agent`";

@@ -7,8 +7,10 @@ use std::collections::BTreeMap;
 
 use gantry_model::ErrorCode;
 use gantry_model::system_ports::{VXLAN_PORT, WIREGUARD_PORTS, pod_address};
+use gantry_proto::api::MemberReport;
 use gantry_proto::api::degraded_path::Transport;
 
+use super::data_path::SETTLE_MS;
 use super::findings::{Check, Status};
 use super::survey::{Survey, object, server_object};
 
@@ -76,13 +78,33 @@ pub fn ports(survey: &Survey) -> Check {
             }
         }
         for path in report.degraded_paths.iter().filter(|path| path.tunnel_down) {
-            if let Some(target) = nodes.get(path.node.as_str()) {
+            let Some(target) = nodes.get(path.node.as_str()) else {
+                continue;
+            };
+            if path.transport() != Transport::Blocked && (is_starting(report) || is_node_starting(survey, &path.node)) {
+                let reason = format!("its tunnel to {target} is not up yet: an agent has just started");
+                let remedy = format!("run `gantry doctor` again in {} s", SETTLE_MS / 1000);
+                check.add(Status::Unknown, name, reason, remedy);
+            } else {
                 let (status, effect, remedy) = tunnel_problem(path.transport());
                 check.add(status, name, format!("has no tunnel to {target}, so {effect}"), remedy);
             }
         }
     }
     check
+}
+
+/// Returns whether the agent may still be exchanging routes and keys.
+fn is_starting(report: &MemberReport) -> bool {
+    report
+        .data_path
+        .as_ref()
+        .is_some_and(|data_path| data_path.uptime_ms < SETTLE_MS)
+}
+
+fn is_node_starting(survey: &Survey, id: &str) -> bool {
+    let node = survey.nodes().iter().find(|node| node.id == id);
+    node.and_then(|node| node.report.as_ref()).is_some_and(is_starting)
 }
 
 fn tunnel_problem(transport: Transport) -> (Status, &'static str, String) {

@@ -212,6 +212,17 @@ fn paths_to_a_member_that_is_down_are_not_blamed() {
     assert_eq!(found, "nodes error");
 }
 
+#[test]
+fn a_missing_tunnel_is_unknown_while_either_agent_is_starting() {
+    for node in [0, 1] {
+        let mut survey = healthy();
+        let reply = &mut survey.views[0].reply;
+        cut_path(reply, Transport::Vxlan);
+        data_path(reply, node).uptime_ms = 0;
+        assert_eq!(super::network::ports(&survey).status, Status::Unknown);
+    }
+}
+
 fn data_path(reply: &mut DiagnoseReply, node: usize) -> &mut DataPathReport {
     let report = reply.nodes[node].report.as_mut().expect("a report");
     report.data_path.as_mut().expect("the node has sent probes")

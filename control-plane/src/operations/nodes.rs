@@ -1,5 +1,7 @@
 //! Node updates and removal.
 
+use std::collections::BTreeSet;
+
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::event::EventKind;
 use gantry_model::object::{Availability, Node, NodeStatus, Role, check_label};
@@ -188,7 +190,10 @@ fn decide_removal_of(
 fn abandoned_volumes(state: &State, node: &Node, request: &RemoveNodeRequest) -> Result<Option<NewEvent>, ApiError> {
     /// Keeps the message within the size of a gRPC status.
     const LISTED_MAX: usize = 30;
-    let volumes = describe_data_holding(state, node);
+    let mut volumes = describe_data_holding(state, node);
+    // The slots of a service have separate records with the same description.
+    let mut seen = BTreeSet::new();
+    volumes.retain(|volume| seen.insert(volume.clone()));
     if volumes.is_empty() {
         return Ok(None);
     }
@@ -204,9 +209,14 @@ fn abandoned_volumes(state: &State, node: &Node, request: &RemoveNodeRequest) ->
             format!("abandoned {list}"),
         )));
     }
-    let hint = "move its volumes with `gantry node drain`, or add --abandon-volumes: the replicas then start elsewhere without their data, except those that mount a project directory";
-    let hint =
-        recovery_hint(state, node).map_or_else(|| hint.to_string(), |first| format!("{first}; otherwise {hint}"));
+    let keep = match node.status {
+        NodeStatus::Ready => "move its volumes with `gantry node drain`",
+        NodeStatus::Down => "start the node again",
+    };
+    let hint = format!(
+        "{keep}, or add --abandon-volumes: the replicas then start elsewhere without their data, except those that mount a project directory"
+    );
+    let hint = recovery_hint(state, node).map_or_else(|| hint.clone(), |first| format!("{first}; otherwise {hint}"));
     Err(ApiError::conflict(object, format!("removing it would abandon {list}")).hint(hint))
 }
 

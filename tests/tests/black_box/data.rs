@@ -107,6 +107,10 @@ services:
     assert!(up.err.contains("gantry explain shop/web"), "{up:?}");
 
     until_output(&cluster, &["doctor"], "volumes: ignore");
+
+    let error = cluster.gantry(&["node", "rm", "h2"]).fails_with(1);
+    assert_eq!(error.matches("anonymous volumes (shop/web)").count(), 1, "{error}");
+    assert!(!error.contains("node drain"), "{error}");
 }
 
 #[test]

@@ -111,6 +111,9 @@ services:
     let error = cluster.gantry(&["node", "rm", "h2"]).fails_with(1);
     assert_eq!(error.matches("anonymous volumes (shop/web)").count(), 1, "{error}");
     assert!(!error.contains("node drain"), "{error}");
+
+    let activated = cluster.gantry(&["node", "activate", "h2"]);
+    assert!(activated.err.contains("node h2 is down"), "{activated:?}");
 }
 
 #[test]

@@ -260,7 +260,14 @@ async fn update(client: &Client, request: UpdateNodeRequest) -> Outcome {
         Availability::Pause => "is paused",
         Availability::Drain => "is draining",
     };
-    Ok(output::emit(&format!("node {} {result}\n", node.name))?)
+    output::emit(&format!("node {} {result}\n", node.name))?;
+    if request.availability.is_some() && node.availability == Availability::Active && node.status == NodeStatus::Down {
+        output::warn(&format!(
+            "node {} is down, and gets no replicas until its agent reconnects; see `gantry doctor`",
+            node.name
+        ));
+    }
+    Ok(())
 }
 
 async fn set_availability(client: &Client, args: &NodeArgs, availability: Availability) -> Outcome {

@@ -159,7 +159,7 @@ async fn last_logs(client: &Client, request: &ExplainRequest) -> String {
     let culprit = newest.and_then(|revision| Culprit::among(&replicas, service.as_ref(), revision));
     let is_ready = |culprit: &Culprit| culprit.replica.is_ready() && culprit.replica.observed.reason.is_none();
     match culprit.filter(|culprit| culprit.is_failing() && culprit.has_run() && !is_ready(culprit)) {
-        Some(culprit) => excerpt::read(client, &culprit).await,
+        Some(culprit) => excerpt::read(client, &culprit).await.text,
         None => String::new(),
     }
 }

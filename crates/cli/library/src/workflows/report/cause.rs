@@ -25,6 +25,7 @@ pub struct Cause {
     pub excerpt: String,
     /// The services that wait for these.
     pub waiting: Vec<Name>,
+    /// If there is a culprit, the last line has the command that shows more about the failure.
     pub help: Vec<String>,
 }
 

@@ -117,27 +117,44 @@ impl Culprit {
     }
 }
 
+/// The end of a container's log.
+#[derive(Debug)]
+pub struct Excerpt {
+    /// The formatted lines.
+    pub text: String,
+    /// Whether the log was read and has no lines.
+    pub is_log_empty: bool,
+}
+
+impl Excerpt {
+    fn unavailable(name: &str, reason: &str) -> Self {
+        Self {
+            text: format!("  the logs of {name} are unavailable: {reason}\n"),
+            is_log_empty: false,
+        }
+    }
+}
+
 /// Returns the last log lines of a container as an indented block, or a line about why there are none.
-pub async fn read(client: &Client, culprit: &Culprit) -> String {
+pub async fn read(client: &Client, culprit: &Culprit) -> Excerpt {
     let name = culprit.name();
     let records = match tokio::time::timeout(READ_TIMEOUT, records(client, culprit)).await {
         Ok(Ok(records)) => records,
-        Ok(Err(error)) => return format!("  the logs of {name} are unavailable: {}\n", error.reason),
-        Err(_) => return format!("  the logs of {name} are unavailable: its node does not respond\n"),
+        Ok(Err(error)) => return Excerpt::unavailable(&name, &error.reason),
+        Err(_) => return Excerpt::unavailable(&name, "its node does not respond"),
     };
     let lines = last_lines(&records, culprit.exit);
-    match (records.iter().find(|record| record.warning), lines.is_empty()) {
-        (Some(warning), true) => {
-            format!(
-                "  the logs of {name} are unavailable: {}\n",
-                String::from_utf8_lossy(&warning.line)
-            )
-        }
+    let text = match (records.iter().find(|record| record.warning), lines.is_empty()) {
+        (Some(warning), true) => return Excerpt::unavailable(&name, &String::from_utf8_lossy(&warning.line)),
         (None, true) => format!("  {name} has logged nothing\n"),
         (_, false) => {
             let quoted = output::lines(lines.iter().map(|line| format!("    | {line}")));
             format!("  last log lines of {name}:\n{quoted}")
         }
+    };
+    Excerpt {
+        text,
+        is_log_empty: lines.is_empty(),
     }
 }
 

@@ -170,7 +170,14 @@ impl Incident {
 
     async fn add_details(&self, client: &Client, cause: &mut Cause) {
         if let Some(culprit) = &cause.culprit {
-            cause.excerpt = excerpt::read(client, culprit).await;
+            let excerpt = excerpt::read(client, culprit).await;
+            if excerpt.is_log_empty
+                && let Some(command) = cause.help.last_mut()
+            {
+                let service = &culprit.replica.service_name;
+                *command = format!("see `gantry explain {}/{service}`", self.namespace);
+            }
+            cause.excerpt = excerpt.text;
         }
         let Some(name) = cause.services.first().filter(|_| cause.is_vague) else {
             return;

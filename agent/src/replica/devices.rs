@@ -1,15 +1,38 @@
-//! Keeps a replica off a device that a forgotten replica still uses. The leader frees the devices of a replica when it deletes the
-//! record, which after a forced deletion is before the containers have exited.
+//! Gives containers their devices, and keeps a replica off a device that a forgotten replica still uses. The leader frees the devices of
+//! a replica when it deletes the record, which after a forced deletion is before the containers have exited.
 
 use std::sync::Arc;
 
+use gantry_lifecycle::Failure;
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::phase::Phase;
-use gantry_model::spec::{DeviceGrant, WHOLE_DEVICE};
+use gantry_model::spec::{Container, ContainerSpec, DeviceGrant, GPU_KIND, WHOLE_DEVICE};
 
 use super::error::PrepareError;
 use crate::data_dir::{Disk, Record};
 use crate::node::context::Shared;
+
+/// Gives a container its part of the devices that the scheduler has granted to the replica.
+pub(super) fn add_granted(
+    item: &ReplicaAssignment,
+    target: &Container,
+    container: &mut ContainerSpec,
+) -> Result<(), Failure> {
+    let granted = item.pod.as_ref().map(|pod| pod.devices.as_slice()).unwrap_or_default();
+    let names = item.spec.template.devices_of(target, granted);
+    if !names.is_empty() {
+        *container.cdi_devices = names;
+    } else if target.resources.generic_amount(GPU_KIND) > 0 && container.devices.is_empty() && !container.privileged {
+        // Other kinds may be mere counters, but this container would run without the GPU that it has reserved.
+        return Err(Failure {
+            reason: format!(
+                "the node declares {GPU_KIND} but had no CDI spec for it: use the vendor's toolkit to generate one in /etc/cdi"
+            ),
+            retryable: false,
+        });
+    }
+    Ok(())
+}
 
 /// Makes a replica wait while one that is no longer assigned leaves too little of one of its devices.
 pub(super) async fn check_released(shared: &Arc<Shared>, item: &ReplicaAssignment) -> Result<(), PrepareError> {

@@ -15,8 +15,8 @@ use gantry_model::assignment::{NodeAssignment, ReplicaAssignment};
 use gantry_model::cluster_network::CLUSTER_DOMAIN;
 use gantry_model::phase::Phase;
 use gantry_model::spec::{
-    Container, ContainerSpec, DnsPolicy, GPU_KIND, JoinKind, JoinSource, Mount, MountKind, Propagation,
-    UNUSED_TARGET_PREFIX, UserNamespace, WritableLayer, anonymous_prefix,
+    Container, ContainerSpec, DnsPolicy, JoinKind, JoinSource, Mount, MountKind, Propagation, UNUSED_TARGET_PREFIX,
+    UserNamespace, WritableLayer, anonymous_prefix,
 };
 use gantry_model::{DurationMs, Name, ReplicaId};
 use gantry_runtime::{HostFile, LaunchOptions, UserIds};
@@ -98,7 +98,7 @@ pub(super) async fn prepare_container(
         mut mounts,
     } = content(shared, item, target, &node).await?;
     warn_of_discarded_limits(shared, item, target).await;
-    add_devices(item, target, &mut container)?;
+    devices::add_granted(item, target, &mut container)?;
     check_granted_devices(shared, item, &container).await?;
     seccomp::load(Path::new(seccomp::PROFILES), &mut container).map_err(PrepareError::blocked)?;
     container
@@ -169,24 +169,6 @@ async fn warn_of_discarded_limits(shared: &Shared, item: &ReplicaAssignment, tar
     {
         shared.outbox.warn(item.id, warning.to_string());
     }
-}
-
-/// Gives a container its part of the devices that the scheduler has granted to the replica.
-fn add_devices(item: &ReplicaAssignment, target: &Container, container: &mut ContainerSpec) -> Result<(), Failure> {
-    let granted = item.pod.as_ref().map(|pod| pod.devices.as_slice()).unwrap_or_default();
-    let names = item.spec.template.devices_of(target, granted);
-    if !names.is_empty() {
-        *container.cdi_devices = names;
-    } else if target.resources.generic_amount(GPU_KIND) > 0 && container.devices.is_empty() && !container.privileged {
-        // Other kinds may be mere counters, but this container would run without the GPU that it has reserved.
-        return Err(Failure {
-            reason: format!(
-                "the node declares {GPU_KIND} but had no CDI spec for it: use the vendor's toolkit to generate one in /etc/cdi"
-            ),
-            retryable: false,
-        });
-    }
-    Ok(())
 }
 
 /// Makes a container wait for devices that are still in use, or whose CDI spec appears late after a boot. The leader decides when to

@@ -208,11 +208,14 @@ impl View {
         }
     }
 
-    /// Returns whether the service has active replicas, and all are on nodes that are down.
+    /// Returns whether the service has started replicas, and all are on nodes that are down. Their successors may be pending.
     fn is_unreachable(&self, seen: &Seen) -> bool {
-        let mut active = self.current(seen).filter(|replica| replica.is_active()).peekable();
-        active.peek().is_some()
-            && active.all(|replica| replica.node.is_some_and(|node| self.down_nodes.contains(&node)))
+        let mut started = self
+            .current(seen)
+            .filter(|replica| replica.is_active() && has_started(replica))
+            .peekable();
+        started.peek().is_some()
+            && started.all(|replica| replica.node.is_some_and(|node| self.down_nodes.contains(&node)))
     }
 
     /// Returns the progress of a service whose replicas are ready, unless it is still open whether they work.

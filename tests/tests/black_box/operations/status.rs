@@ -299,7 +299,7 @@ fn doctor_finds_network_faults_and_its_bundle_has_no_secrets() {
 
     cluster.process("agent", "h3").kill();
     assert_eq!(
-        until_doctor_finds(&cluster, &[("nodes", "went down"), ("ports", r#""status":"ok""#)]),
+        until_doctor_finds(&cluster, &[("nodes", "went down"), ("ports", r#""findings":[]"#)]),
         1
     );
     let replicas = cluster.json(&["ps", "-a"]).expect("replicas are listed");

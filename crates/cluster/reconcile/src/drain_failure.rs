@@ -5,8 +5,8 @@ use gantry_model::phase::{Desired, Phase};
 use gantry_model::{DurationMs, NodeId, Timestamp};
 use gantry_state::State;
 
-use crate::names::not_serving_reason;
-use crate::names::replica_object;
+use crate::names::{display_name, not_serving_reason, replica_object};
+use crate::turns::preceding_eviction;
 
 /// Returns why a replica cannot leave the drained node, if any is stuck. The drain itself continues.
 #[must_use]
@@ -16,9 +16,13 @@ pub fn drain_failure(state: &State, node: NodeId, now: Timestamp) -> Option<Stri
         if let Some(why) = crate::preparation_status::failure(state, &[old]) {
             return Some(format!("{} cannot leave: {why}", replica_object(state, old)));
         }
-        let is_successor = |replica: &&Replica| replica.slot == old.slot && replica.created_at > old.created_at;
-        let successors = state.replicas_of(old.service).filter(is_successor);
-        let next = successors.max_by_key(|successor| successor.created_at)?;
+        let (next, subject) = match successor(state, old) {
+            Some(next) => (next, "its successor".to_string()),
+            None => {
+                let next = successor(state, preceding_eviction(state, old)?)?;
+                (next, format!("it waits for {}, which", display_name(state, next)))
+            }
+        };
         let deadline = state.service(old.service)?.spec.update.progress_deadline();
         let is_late = deadline > DurationMs::ZERO && now >= next.created_at.after(deadline);
         let what = match next.observed.phase {
@@ -29,8 +33,15 @@ pub fn drain_failure(state: &State, node: NodeId, now: Timestamp) -> Option<Stri
         };
         let why = not_serving_reason(next).map_or_else(String::new, |why| format!(": {why}"));
         Some(format!(
-            "{} cannot leave: its successor {what}{why}",
+            "{} cannot leave: {subject} {what}{why}",
             replica_object(state, old)
         ))
     })
+}
+
+fn successor<'a>(state: &'a State, old: &Replica) -> Option<&'a Replica> {
+    state
+        .replicas_of(old.service)
+        .filter(|replica| replica.slot == old.slot && replica.created_at > old.created_at)
+        .max_by_key(|replica| replica.created_at)
 }

@@ -7,7 +7,7 @@ use gantry_state::State;
 
 use crate::budget::exhausted_for_evictions;
 use crate::names::display_name;
-use crate::{csi_placement, drained_volumes, global, moves, remedies, volumes};
+use crate::{csi_placement, drained_volumes, global, moves, remedies, turns, volumes};
 
 /// A replica that holds resources of the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,7 +92,7 @@ fn stopping(replica: &Replica) -> String {
     }
 }
 
-/// Describes what a running replica is waiting for: its successor or its disruption budget.
+/// Describes what a running replica is waiting for: its successor, its turn or its disruption budget.
 fn waits_for(state: &State, replica: &Replica) -> (String, Hint) {
     let Some(service) = state.service(replica.service) else {
         return ("its service was deleted".to_string(), Hint::default());
@@ -122,7 +122,13 @@ fn waits_for(state: &State, replica: &Replica) -> (String, Hint) {
                 (budget, hint.into())
             }
             (Some(budget), _) => (budget, hint!("see {}", remedies::explain_service(service))),
-            (None, Slot::Index(_)) => ("waiting for its successor".to_string(), hint(replica)),
+            (None, Slot::Index(_)) => match turns::preceding_eviction(state, replica) {
+                Some(other) => (
+                    format!("waiting until {} is ready on another node", display_name(state, other)),
+                    hint!("see {}", remedies::explain_service(service)),
+                ),
+                None => ("waiting for its successor".to_string(), hint(replica)),
+            },
             (None, Slot::Node(node)) if global::is_still_draining(state, node) => (
                 "it is global and stops after the other replicas".to_string(),
                 Hint::default(),

@@ -21,6 +21,7 @@ use crate::budget::{self, Disruption};
 use crate::builder::PlanBuilder;
 use crate::placement_status::node_is_live;
 use crate::plan::DesiredSlots;
+use crate::turns::waits_for_turn;
 
 /// Requests and removes preparations, and finds the slots that wait for theirs.
 pub(crate) fn advance(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
@@ -40,7 +41,10 @@ pub(crate) fn advance(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
 /// Whether a replica may stop before its successor serves. If so, charges the disruption budget.
 pub(crate) fn may_stop_first(builder: &mut PlanBuilder<'_>, replica: &Replica, disruption: Disruption) -> bool {
     let waits = replica.is_endpoint() && builder.unprepared.contains(&replica.slot);
-    !waits && builder.may_disrupt(replica, disruption)
+    if waits || (disruption == Disruption::Eviction && waits_for_turn(builder, replica)) {
+        return false;
+    }
+    builder.may_disrupt(replica, disruption)
 }
 
 /// Returns the revision of the successor of an active replica, if that is going to need another image or node.

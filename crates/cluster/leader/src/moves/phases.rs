@@ -21,10 +21,10 @@
 use gantry_model::object::Node;
 use gantry_model::volume_move::{CopyState, MovePhase, Origin, VolumeMove};
 use gantry_model::{DurationMs, NodeId, Timestamp};
-use gantry_reconcile::View;
 use gantry_reconcile::moves::{
     MoveError, MoveGroup, is_evacuating, is_given_up, preceding_move, stop_blocker, unfenced_user, users,
 };
+use gantry_reconcile::{TURN_WAIT_MAX, View};
 use gantry_state::{State, Transaction};
 
 use super::recovery::{self, reported};
@@ -33,10 +33,6 @@ use crate::volumes::csi_backups;
 
 /// How long some users stay stopped while a disruption budget keeps another one running.
 const STOP_WAIT_MAX: DurationMs = DurationMs::secs(60);
-
-/// How long a move waits for one phase of the move of another replica of its service, or for that replica to be ready. One that keeps
-/// failing must not block a drain.
-const TURN_WAIT_MAX: DurationMs = DurationMs::secs(300);
 
 /// Returns the move's next step, if it is due.
 pub(super) fn advance(view: &View<'_>, record: &VolumeMove) -> Option<Transaction> {

@@ -1,10 +1,10 @@
 //! Disruption budgets across rollouts, drains and relocations.
 
-use gantry_model::object::{Availability, NodeStatus, RelocationCause, RelocationRequest, RolloutState};
+use gantry_model::object::{Availability, Node, NodeStatus, RelocationCause, RelocationRequest, RolloutState};
 use gantry_model::phase::{Observed, Phase};
 use gantry_model::spec::{Amount, FailureAction, PortMode, PortSpec, Protocol, StartOrder, Stateful, UpdateConfig};
 use gantry_model::{DurationMs, NodeId, ServiceId};
-use gantry_reconcile::{Target, explain, remaining};
+use gantry_reconcile::{TURN_WAIT_MAX, Target, drain_failure, explain, remaining};
 use gantry_state::Op;
 
 use crate::world::World;
@@ -115,6 +115,56 @@ fn drain_of_exclusive_replicas_respects_budget() {
     assert_eq!(min_serving(&mut world, id, 60), 2, "one at a time");
     assert_eq!(world.endpoints(id).len(), 3);
     assert!(world.endpoints(id).iter().all(|replica| replica.node == Some(nodes[2])));
+}
+
+/// Creates an exclusive service whose three replicas serve on the first of two nodes. The second node is paused.
+fn exclusive_on_one_node(budget: Option<Amount>) -> (World, Vec<NodeId>, ServiceId) {
+    let (mut world, nodes) = World::with_nodes(2);
+    world.edit_node(nodes[1], |node| node.availability = Availability::Pause);
+    let mut spec = replicated(3);
+    spec.placement.max_unavailable = budget;
+    let constraint = "node.labels.retired!=true".parse().expect("a valid constraint");
+    spec.placement.constraints.push(constraint);
+    spec.stateful = Some(Stateful {
+        start: StartOrder::Parallel,
+        exclusive: true,
+    });
+    let id = world.apply_spec("web", spec);
+    world.rounds(8);
+    assert_eq!(world.endpoints(id).len(), 3);
+    (world, nodes, id)
+}
+
+#[test]
+fn exclusive_replicas_leave_a_node_one_at_a_time_unless_a_budget_allows_more() {
+    let drain: fn(&mut Node) = |node| node.availability = Availability::Drain;
+    let relabel: fn(&mut Node) = |node| drop(node.labels.insert("retired".into(), "true".into()));
+    for (edit, budget, least) in [(drain, None, 2), (relabel, None, 2), (drain, Some(Amount::Count(2)), 1)] {
+        let (mut world, nodes, id) = exclusive_on_one_node(budget);
+        world.edit_node(nodes[1], |node| node.availability = Availability::Active);
+        world.edit_node(nodes[0], edit);
+        assert_eq!(min_serving(&mut world, id, 60), least, "{:#?}", world.describe());
+        let places = Vec::from_iter(world.endpoints(id).iter().map(|replica| replica.node));
+        assert_eq!(places, [Some(nodes[1]); 3]);
+    }
+}
+
+#[test]
+fn a_successor_that_cannot_start_delays_the_next_eviction_through_a_failover_but_not_for_ever() {
+    let (mut world, nodes, id) = exclusive_on_one_node(None);
+    world.edit_node(nodes[0], |node| node.availability = Availability::Drain);
+    assert_eq!(min_serving(&mut world, id, 20), 2);
+    world.fail_over();
+    assert_eq!(min_serving(&mut world, id, 20), 2);
+    let left = remaining(&world.state, nodes[0]);
+    assert!(
+        left[0].reason.ends_with("waiting until web.1 is ready on another node"),
+        "{left:?}"
+    );
+    let failure = drain_failure(&world.state, nodes[0], world.now.after(DurationMs::secs(3600))).expect("a failure");
+    assert!(failure.contains("it waits for web.1, which is not ready"), "{failure}");
+    world.advance(TURN_WAIT_MAX);
+    assert_eq!(min_serving(&mut world, id, 20), 1);
 }
 
 #[test]

@@ -235,7 +235,8 @@ fn change_one_thing(world: &mut World) {
             .state
             .service(service)
             .is_some_and(|service| service.spec.is_exclusive());
-        let expected = if is_exclusive { (0, there) } else { (there, 0) };
+        // Exclusive replicas stop first, one at a time.
+        let expected = if is_exclusive { (0, there.min(1)) } else { (there, 0) };
         assert_eq!(
             effect(world, service),
             expected,

@@ -272,7 +272,7 @@ impl Datapath {
     /// Updates the ingress from the core's current set, which is the desired one or newer.
     async fn update_ingress(&mut self, is_saved_set: bool, now: Timestamp) {
         let cluster_view = self.shared.cluster_view.load_full();
-        if is_saved_set && self.shared.ingress.is_running().await {
+        if is_saved_set && self.shared.ingress.is_up_to_date(&cluster_view).await {
             return;
         }
         if is_saved_set && now < self.resume_at {

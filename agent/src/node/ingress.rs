@@ -107,14 +107,21 @@ impl NodeIngress {
         selection
     }
 
-    /// Returns whether an ingress process is running. One left by the previous agent is at least as up to date as any
-    /// saved set.
-    pub async fn is_running(&self) -> bool {
-        let Some(spec) = &self.spec else { return false };
+    /// Returns whether the previous agent has left a process that needs no update from its saved set, which may be older. A process
+    /// that was excluded never listens again, so it must be replaced if the set includes the node.
+    pub async fn is_up_to_date(&self, saved: &ClusterView) -> bool {
+        let Some(process) = self.running_process().await else {
+            return false;
+        };
+        saved.is_excluded_from_ingress() || !matches!(process.is_excluded().await, Ok(true))
+    }
+
+    async fn running_process(&self) -> Option<Arc<Handle>> {
+        let spec = self.spec.as_ref()?;
         let mut state = self.state.lock().await;
         state.adopt(spec).await;
         self.follow(&state);
-        state.process.is_some()
+        state.process.clone()
     }
 
     /// Returns the configured HTTP and HTTPS addresses.
@@ -126,10 +133,9 @@ impl NodeIngress {
 
     /// Returns the addresses that the ingress process listens on, or `None` if the process does not respond.
     pub async fn listening(&self) -> Option<Vec<SocketAddr>> {
-        if !self.is_running().await {
+        let Some(process) = self.running_process().await else {
             return Some(Vec::new());
-        }
-        let process = self.state.lock().await.process.clone()?;
+        };
         let report = process.report().await.ok()?;
         let addresses = [report.http, report.https].into_iter().flatten();
         Some(addresses.filter_map(|address| address.parse().ok()).collect())
@@ -157,7 +163,7 @@ impl NodeIngress {
         let mut state = self.state.lock().await;
         state.adopt(spec).await;
         let updated = match state.process.clone() {
-            Some(process) if cluster_view.is_excluded_from_ingress() && process.is_current(&spec.config) => {
+            Some(process) if cluster_view.is_excluded_from_ingress() => {
                 state.drain(&process, IngressContent::frontends_of(cluster_view)).await
             }
             Some(_) | None => state.reconcile(spec, content, settings).await,

@@ -347,6 +347,58 @@ fn an_upload_that_outlasts_an_upgrade_of_the_ingress_wakes_its_service() {
     until_ingress_processes(cluster, 1);
 }
 
+fn label_for_ingress(cluster: &Cluster, is_included: bool) {
+    let label = format!("gantry.ingress={is_included}");
+    let _ = cluster.gantry(&["node", "update", "h2", "--label-add", &label]).ok();
+}
+
+fn until_listening(cluster: &Cluster, is_listening: bool) {
+    until(&format!("the ingress listens: {is_listening}"), || {
+        // A probe wakes no service.
+        let probe = finish(send(cluster, "/", &["-A", "kube-probe/1.34"]));
+        ((probe.code == 0) == is_listening).then_some(()).ok_or(probe.err)
+    });
+}
+
+fn set_ingress(cluster: &Cluster, is_included: bool) {
+    label_for_ingress(cluster, is_included);
+    until_listening(cluster, is_included);
+}
+
+#[test]
+fn an_agent_without_a_server_replaces_the_excluded_ingress_of_a_node_that_is_included_again() {
+    let cluster = &start(
+        1,
+        1,
+        &SLEEPING_WEB.replace("port: 80 }", "port: 80, body_buffer: true }"),
+    );
+    until_asleep(cluster, "web");
+    let mut upload = start_upload(cluster);
+    set_ingress(cluster, false);
+    let pid = cluster.lab.exec("h2", &["pgrep", "-f", "^gantry ingress serve"]).ok();
+    // The agent saves the set, but cannot apply it.
+    let _ = cluster.lab.exec("h2", &["kill", "-STOP", pid.trim()]).ok();
+    label_for_ingress(cluster, true);
+    until("the update of the ingress has failed", || {
+        let log = std::fs::read_to_string(cluster.lab.dir("h2").join("agent.log")).expect("the agent has a log");
+        log.contains("update the ingress routing table")
+            .then_some(())
+            .ok_or(log)
+    });
+    // A process that is still stopped when its parent exits gets SIGHUP.
+    cluster.process("agent", "h2").signal("STOP");
+    let _ = cluster.lab.exec("h2", &["kill", "-CONT", pid.trim()]).ok();
+    cluster.process("agent", "h2").kill();
+    cluster.process("server", "h1").kill();
+
+    cluster.start_agent("h2");
+    until_listening(cluster, true);
+    // An exit of the excluded process would also have started a new one.
+    let _ = cluster.lab.exec("h2", &["kill", "-0", pid.trim()]).ok();
+    upload.kill().expect("curl can be killed");
+    upload.wait().expect("curl exits");
+}
+
 #[test]
 fn an_upload_that_outlasts_the_exclusion_of_its_node_wakes_its_service() {
     let cluster = &start(
@@ -354,29 +406,22 @@ fn an_upload_that_outlasts_the_exclusion_of_its_node_wakes_its_service() {
         1,
         &SLEEPING_WEB.replace("port: 80 }", "port: 80, body_buffer: true }"),
     );
-    let set_ingress = |is_included: bool| {
-        let label = format!("gantry.ingress={is_included}");
-        let _ = cluster.gantry(&["node", "update", "h2", "--label-add", &label]).ok();
-        until(&format!("the listener follows {label}"), || {
-            // A probe wakes no service.
-            let probe = finish(send(cluster, "/", &["-A", "kube-probe/1.34"]));
-            ((probe.code == 0) == is_included).then_some(()).ok_or(probe.err)
-        });
-    };
+    let other_build = cluster.dir().join("gantry");
+    std::fs::copy(binary(), &other_build).expect("the program can be copied");
     until_asleep(cluster, "web");
     let first = start_upload(cluster);
     let second = start_upload(cluster);
 
-    set_ingress(false);
+    set_ingress(cluster, false);
     cluster.process("agent", "h2").kill();
-    cluster.start_agent("h2");
+    cluster.start_agent_from("h2", &other_build.to_string_lossy());
     assert_eq!(finish(first).ok().trim(), "1");
 
     // A new process listens while the excluded one still drains.
-    set_ingress(true);
+    set_ingress(cluster, true);
     assert_eq!(finish(second).ok().trim(), "2");
     until_ingress_processes(cluster, 1);
 
-    set_ingress(false);
+    set_ingress(cluster, false);
     until_ingress_processes(cluster, 0);
 }

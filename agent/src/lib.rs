@@ -51,7 +51,8 @@ use futures::FutureExt;
 use gantry_datapath::{LocalNetwork, NodeDatapath};
 use gantry_env::{Env, System};
 use gantry_image_store::Store;
-use gantry_model::ApiError;
+use gantry_model::assignment::Assignment;
+use gantry_model::{ApiError, NodeId};
 use gantry_proto::api::engine_server::EngineServer;
 use gantry_proto::api::upgrade_server::UpgradeServer;
 use gantry_proto::internal::node_agent_server::NodeAgentServer;
@@ -153,6 +154,16 @@ async fn listen(address: SocketAddr) -> Result<TcpListener, ApiError> {
     TcpListener::bind(address).await.map_err(|error| {
         ApiError::unavailable("agent", format!("failed to listen on {address}: {error}"))
             .hint("stop the process that uses the address, or choose another address with --listen")
+    })
+}
+
+/// Returns the node's name in the cluster, if it has had a session. That name stays when the host name or `--name` changes.
+async fn registered_name(shared: &Arc<Shared>, id: NodeId) -> Option<String> {
+    let shared = Arc::clone(shared);
+    let saved = blocking(move || shared.disk.load_set()).await;
+    saved.into_iter().find_map(|item| match item {
+        Assignment::Node(node) if node.id == id => Some(node.name),
+        _ => None,
     })
 }
 
@@ -299,10 +310,13 @@ impl Agent {
             channels.clone(),
             &config.run_dir,
         );
+        let name = registered_name(&shared, member.id)
+            .await
+            .unwrap_or_else(|| node_info.name.clone());
         containers.adopt_user_ids();
         let standalone = containers.with_dir(config.data_dir.join("containers"));
         standalone.adopt_user_ids();
-        let engine = engine(&config, &shared, &standalone, &node_info.name, &shutdown).await?;
+        let engine = engine(&config, &shared, &standalone, &name, &shutdown).await?;
         let node = (Arc::clone(&shared), engine.clone());
         let drivers = (volumes.clone(), containers.clone(), standalone.clone());
         let dialer = network::dialer::restricted(Arc::clone(&shared), servers.clone(), config.local_run_dir());
@@ -313,12 +327,7 @@ impl Agent {
             (Arc::new(images.clone()), channels, dialer.clone()),
             shutdown.clone(),
         );
-        let registries = Registries::new(
-            images.clone(),
-            dialer.clone(),
-            Arc::clone(&shared),
-            node_info.name.clone(),
-        )?;
+        let registries = Registries::new(images.clone(), dialer.clone(), Arc::clone(&shared), name.clone())?;
         let builder = grpc::build::builder(grpc::build::BuilderDeps {
             data_dir: &config.data_dir,
             run_dir: &config.run_dir,
@@ -332,7 +341,7 @@ impl Agent {
         .await?;
         let socket = LocalSocket::bind(&config.run_dir, config.socket_group)?;
         let upgrader = Upgrader::new(
-            format!("node {}", node_info.name),
+            format!("node {name}"),
             &config.data_dir,
             config.remote_upgrade.clone(),
             shutdown.clone(),
@@ -361,7 +370,7 @@ impl Agent {
                 local_run_dir: config.local_run_dir(),
                 probes: Arc::new(probes),
             },
-            node: node_info.name.clone(),
+            node: name,
             address: gantry_model::system_ports::host_of(&node_info.address).parse().ok(),
             shutdown,
         };

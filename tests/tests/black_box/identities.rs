@@ -493,3 +493,17 @@ fn a_namespace_is_refused_where_it_has_no_effect() {
         assert!(error.contains("--namespace"), "{command}: {error}");
     }
 }
+
+#[test]
+fn a_node_lists_its_volumes_under_its_registered_name_after_its_host_is_renamed() {
+    let cluster = start(1, 1);
+    deploy(&cluster);
+    let _ = cluster.gantry_on("h2", &["volume", "create", "notes"]).ok();
+    cluster.process("agent", "h2").kill();
+    cluster.start_agent_with("h2", &["--name", "renamed"]);
+    let volume = until("the volume is listed", || {
+        let volumes = cluster.json(&["volume", "ls"])?;
+        volumes.get(0).cloned().ok_or(volumes.to_string())
+    });
+    assert_eq!(volume["node"], "h2");
+}

@@ -507,3 +507,17 @@ fn a_node_lists_its_volumes_under_its_registered_name_after_its_host_is_renamed(
     });
     assert_eq!(volume["node"], "h2");
 }
+
+#[test]
+fn the_removal_of_a_node_names_the_server_on_its_machine() {
+    let cluster = start(1, 1);
+    cluster.start_agent("h1");
+    cluster.until_nodes_ready(2);
+    let status = cluster.json(&["cluster", "status"]).expect("the cluster has a leader");
+    let id = status["servers"][0]["id"].as_str().expect("a server has an ID");
+    for (host, is_server) in [("h2", false), ("h1", true)] {
+        let removal = cluster.gantry(&["node", "rm", "--force", host]);
+        let is_named = removal.err.contains(&format!("gantry cluster remove {id}"));
+        assert_eq!((removal.code, is_named), (0, is_server), "{}", removal.err);
+    }
+}

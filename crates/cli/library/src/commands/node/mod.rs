@@ -331,8 +331,16 @@ async fn remove(client: &Client, args: &RemoveArgs) -> Outcome {
             force: args.force,
             abandon_volumes: args.abandon_volumes,
         };
+        let record = client.node(node).await;
         client.cluster().remove_node(&request).await?;
         output::emit(&format!("{node} removed\n"))?;
+        if let Ok(record) = record
+            && let Ok(server) = server_on(client, &record).await
+        {
+            output::note(&format!(
+                "note: its machine is also a server; if the machine is gone for good, run `gantry cluster remove {server}`"
+            ));
+        }
     }
     output::note(
         "note: join tokens remain valid; if a removed machine is not trusted, run `gantry cluster token rotate agent`",

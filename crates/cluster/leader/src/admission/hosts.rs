@@ -9,7 +9,7 @@
 //!
 //! A service of `shop` has a rule for `www.example.com` on the default listeners.
 //!
-//! - An editor of `blog` adds a rule for that host there. [`is_routed_elsewhere`] finds the [`Holding`] of `shop`, so only an
+//! - An editor of `blog` adds a rule for that host there. `is_routed_elsewhere` finds the [`Holding`] of `shop`, so only an
 //!   administrator may add the rule.
 //! - A route of `blog` names the host on a gateway that shares port 443 with the nodes. [`HostScope::rivals`] returns the holding of
 //!   `shop`. For `shop` it does not return that route, because the default listeners come first.

@@ -201,11 +201,12 @@ fn a_manifest_that_expands_without_bounds_is_refused() {
         lease_s: 20,
     });
     let bearer = format!("authorization: Bearer {}", add_user(cluster, "victor", "view"));
-    let check = |services: usize| {
-        let mut text = "name: shop\nservices:\n  web: &web {image: a, environment: [A]}\n".to_string();
-        text.extend((0..services).map(|index| format!("  web{index}: *web\n")));
-        let variable = [field(1, b"A"), field(2, &vec![b'a'; 60_000])].concat();
-        let message = [field(1, text.as_bytes()), field(3, &variable)].concat();
+    let check = |pods: usize| {
+        // With its defaults, each of these containers takes hundreds of bytes.
+        let containers = vec!["{}"; 20_000].join(",");
+        let pod =
+            format!("---\napiVersion: v1\nkind: Pod\nmetadata: {{name: a}}\nspec: {{containers: [{containers}]}}\n");
+        let message = field(1, pod.repeat(pods).as_bytes());
         let length = u32::try_from(message.len()).expect("it is small").to_be_bytes();
         let file = cluster.dir().join("request");
         std::fs::write(&file, [&[0][..], &length, &message].concat()).expect("the file can be written");
@@ -213,7 +214,7 @@ fn a_manifest_that_expands_without_bounds_is_refused() {
         let headers = [bearer.as_str(), "content-type: application/grpc-web+proto"];
         Browser { cluster, url: SERVER }.request("gantry.api.v1.Manifests/Check", &options, &headers)
     };
-    let refused = check(5000);
+    let refused = check(17);
     assert!(refused.contains("128%20MiB"), "{refused}");
     assert_eq!(grpc_status(&check(1)), "0");
 }

@@ -48,6 +48,8 @@ const _: () = assert!(
 );
 /// Consecutive writes after which a disk counts as writable again, so that the condition of an almost full one does not flap.
 pub const DISK_RECOVERY_WRITES: u32 = 5;
+/// Delay before the record of a replica or container is saved again after a failure.
+pub const RECORD_SAVE_RETRY: DurationMs = DurationMs(1_000);
 /// Maximum number of failing operations that a node reports.
 pub const FAULTS_REPORTED_MAX: usize = 16;
 /// Interval at which the unpacked layers that are in use are read and checked, beginning with the start of the agent.

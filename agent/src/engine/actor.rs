@@ -25,7 +25,7 @@ use super::record::{Addresses, Record};
 use crate::container::attach::AttachRequest;
 use crate::drivers::ReadyImage;
 use crate::host::blocking;
-use crate::limits::SHUTDOWN_GRACE;
+use crate::limits::{RECORD_SAVE_RETRY, SHUTDOWN_GRACE};
 use crate::node::shutdown::{Participant, Step};
 
 /// Work that surrounds the runs of a container.
@@ -85,6 +85,8 @@ struct SaveState {
     dirty: bool,
     /// Whether a record has been written to disk.
     done: bool,
+    /// When to save again, if the last save has failed. Otherwise the next agent could start a container that was stopped.
+    retry_at: Option<Timestamp>,
     /// Callers waiting for the final save.
     waiting: Vec<Reply>,
 }
@@ -123,6 +125,7 @@ enum Wake {
     Task(Outcome),
     Crashed,
     Timer,
+    SaveRetry,
     NodeShutdown(Step),
     Shutdown,
 }
@@ -192,6 +195,7 @@ impl Actor {
         let is_recovering = self.task == Some(Task::Recovering);
         let is_held = is_recovering || (self.is_suspending && !self.record.lifecycle.has_process());
         let timer = self.record.lifecycle.machine().wake_at().filter(|_| !is_held);
+        let save_retry_at = self.saves.retry_at.filter(|_| !self.saves.in_flight);
         tokio::select! {
             biased;
             () = self.shutdown.cancelled() => Wake::Shutdown,
@@ -199,6 +203,7 @@ impl Actor {
             Some(outcome) = self.tasks.join_next() => outcome.map_or(Wake::Crashed, Wake::Task),
             Some(command) = self.inbox.recv(), if !is_recovering => Wake::Command(command),
             () = self.context.shared.clock.sleep_until(timer), if timer.is_some() => Wake::Timer,
+            () = self.context.shared.clock.sleep_until(save_retry_at) => Wake::SaveRetry,
         }
     }
 
@@ -207,6 +212,7 @@ impl Actor {
             Wake::Command(command) => self.command(command),
             Wake::Task(outcome) => self.outcome(outcome),
             Wake::Timer => self.step(ContainerEvent::Tick),
+            Wake::SaveRetry => self.save(),
             Wake::Crashed => {
                 tracing::error!(container = %self.record.id, "container operation crashed; re-reading the container state");
                 self.resume_network_commands();
@@ -321,6 +327,13 @@ impl Actor {
     fn on_saved(&mut self, result: &Result<(), ApiError>) {
         self.saves.in_flight = false;
         self.saves.done |= result.is_ok();
+        let was_failing = self.saves.retry_at.take().is_some();
+        if let Err(error) = result {
+            self.saves.retry_at = Some(self.now().after(RECORD_SAVE_RETRY));
+            if !was_failing {
+                tracing::error!(%error, container = %self.record.id, "failed to save container record; retrying");
+            }
+        }
         if std::mem::take(&mut self.saves.dirty) {
             return self.save();
         }

@@ -83,7 +83,9 @@ pub(crate) struct Worker {
     /// Actions that have not started yet.
     queue: VecDeque<Action>,
     /// The action being awaited.
-    current: Option<BoxFuture<'static, Vec<Event>>>,
+    current: Option<BoxFuture<'static, Outcome>>,
+    /// When to save the record again, if the last save has failed.
+    save_retry_at: Option<Timestamp>,
     tasks: JoinSet<Outcome>,
     /// Container starts, which are never cancelled midway.
     starts: JoinSet<Outcome>,
@@ -135,6 +137,7 @@ enum Outcome {
     OomKilled(usize, Attempt, u64, Option<OomCause>),
     Event(Option<Event>),
     Events(Vec<Event>),
+    Saved(Result<(), ApiError>),
     /// With what the drain waits for.
     Draining(Box<Drain>, String),
 }
@@ -147,6 +150,7 @@ enum Wake {
     Request(Option<(ReplicaId, Event)>),
     Task(Result<Outcome, JoinError>),
     Timer,
+    SaveRetry,
     Shutdown,
 }
 
@@ -205,6 +209,7 @@ impl Worker {
             shutdown,
             queue: VecDeque::new(),
             current: None,
+            save_retry_at: None,
             tasks: JoinSet::new(),
             starts: JoinSet::new(),
             launches: BTreeMap::new(),
@@ -278,10 +283,11 @@ impl Worker {
 
     async fn select(&mut self) -> Wake {
         let timer = self.record.machine.wake_at().filter(|_| self.is_idle());
+        let save_retry_at = self.save_retry_at.filter(|_| self.is_idle());
         tokio::select! {
             biased;
             () = self.shutdown.cancelled() => Wake::Shutdown,
-            events = wait_current(&mut self.current) => Wake::Task(Ok(Outcome::Events(events))),
+            outcome = wait_current(&mut self.current) => Wake::Task(Ok(outcome)),
             Some(outcome) = self.starts.join_next() => Wake::Task(outcome),
             Some(outcome) = self.tasks.join_next() => Wake::Task(outcome),
             Ok(()) = self.inbox.changed() => Wake::Command(self.inbox.borrow_and_update().clone()),
@@ -289,6 +295,7 @@ impl Worker {
             Ok(()) = self.evictions.changed() => Wake::Evictions,
             request = self.requests.recv() => Wake::Request(request.ok()),
             () = self.shared.clock.sleep_until(timer) => Wake::Timer,
+            () = self.shared.clock.sleep_until(save_retry_at) => Wake::SaveRetry,
         }
     }
 
@@ -328,12 +335,14 @@ impl Worker {
             Wake::Task(Ok(Outcome::ResizeDue)) => self.is_resizing = false,
             Wake::Task(Ok(Outcome::Event(Some(event)))) => self.step(event),
             Wake::Task(Ok(Outcome::Events(events))) => events.into_iter().for_each(|event| self.step(event)),
+            Wake::Task(Ok(Outcome::Saved(result))) => self.on_saved(result),
             Wake::Task(Ok(Outcome::Draining(drain, obstacle))) => self.on_draining(drain, &obstacle),
             Wake::Task(Err(error)) if !error.is_cancelled() => {
                 tracing::error!(replica = %self.id(), "replica operation crashed; re-reading the container state");
                 self.find_containers(true);
             }
             Wake::Timer => self.step(Event::Tick),
+            Wake::SaveRetry => self.queue.push_back(Action::Save),
             Wake::Command(None) | Wake::Request(_) | Wake::Task(Ok(Outcome::Event(None)) | Err(_)) | Wake::Shutdown => {
             }
         }
@@ -447,7 +456,7 @@ impl Worker {
 
     /// Makes the queued actions wait for an operation.
     fn wait_for(&mut self, operation: impl Future<Output = Option<Event>> + Send + 'static) {
-        self.current = Some(Box::pin(async move { Vec::from_iter(operation.await) }));
+        self.current = Some(Box::pin(async move { Outcome::Event(operation.await) }));
     }
 
     /// Whether a final exit that the agent did not witness is disregarded after a reboot: what an init container has set up may
@@ -776,12 +785,12 @@ async fn continue_drain(shared: Arc<Shared>, mut drain: Box<Drain>) -> Outcome {
     }
 }
 
-async fn wait_current(current: &mut Option<BoxFuture<'static, Vec<Event>>>) -> Vec<Event> {
+async fn wait_current(current: &mut Option<BoxFuture<'static, Outcome>>) -> Outcome {
     match current {
         Some(operation) => {
-            let events = operation.await;
+            let outcome = operation.await;
             *current = None;
-            events
+            outcome
         }
         None => std::future::pending().await,
     }

@@ -66,11 +66,7 @@ impl Actor {
         };
         self.tasks.spawn_boxed(async move {
             let _guard = dir_lock.lock().await;
-            let saved = blocking(move || save(&store, &record)).await;
-            if let Err(error) = &saved {
-                tracing::error!(%error, "failed to save container record");
-            }
-            Outcome::Saved(saved)
+            Outcome::Saved(blocking(move || save(&store, &record)).await)
         });
     }
 

@@ -4,9 +4,10 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use gantry_lifecycle::{Action, Attempt, ContainerEvent, Event, Failure};
+use gantry_model::ApiError;
 
 use super::{Outcome, Worker};
-use crate::limits::DISK_SLOW_SAVE;
+use crate::limits::{DISK_SLOW_SAVE, RECORD_SAVE_RETRY};
 use crate::node::context::Shared;
 use crate::node::health;
 
@@ -16,8 +17,7 @@ impl Worker {
     pub(super) fn save(&mut self) {
         let shared = Arc::clone(&self.shared);
         let record = self.record.clone();
-        let id = self.id();
-        self.wait_for(async move {
+        self.current = Some(Box::pin(async move {
             let mut saving = pin!(shared.on_disk(move |disk| disk.save_record(&record)));
             let saved = match tokio::time::timeout(DISK_SLOW_SAVE.to_std(), &mut saving).await {
                 Ok(saved) => saved,
@@ -26,13 +26,21 @@ impl Worker {
                     saving.await
                 }
             };
-            if let Err(error) = saved {
-                tracing::error!(%error, "failed to save replica record");
-                shared.outbox.warn(id, error.reason);
-                shared.disk.probe.request();
-            }
-            None
-        });
+            Outcome::Saved(saved)
+        }));
+    }
+
+    /// Schedules another save after a failure. A replica that has ended may never change again, and its outdated record would keep
+    /// its image and volumes in use.
+    pub(super) fn on_saved(&mut self, result: Result<(), ApiError>) {
+        let was_failing = self.save_retry_at.take().is_some();
+        let Err(error) = result else { return };
+        self.save_retry_at = Some(self.shared.clock.now().after(RECORD_SAVE_RETRY));
+        if !was_failing {
+            tracing::error!(%error, replica = %self.id(), "failed to save replica record; retrying");
+        }
+        self.shared.outbox.warn(self.id(), error.reason);
+        self.shared.disk.probe.request();
     }
 
     /// Reports that a replica is no longer ready without waiting for the saves before that report, because the disk may hang.

@@ -9,7 +9,7 @@ use gantry_model::phase::{Exit, OomCause};
 use gantry_model::spec::{ProbeAction, TerminationMessage};
 use gantry_model::{ApiError, DurationMs, ReplicaId, Timestamp};
 
-use super::Worker;
+use super::{Outcome, Worker};
 use crate::container::process;
 use crate::drivers::Runtime;
 use crate::limits::WORKER_RECOVERY_WAIT;
@@ -110,7 +110,7 @@ impl Worker {
                 found.push(if is_stale { RecoveredContainer::Missing } else { process });
             }
             events.push(Event::Recovered(found));
-            events
+            Outcome::Events(events)
         }));
     }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use gantry_tests::{Cluster, ClusterSpec, Damage, FileSystem, until, within};
+use gantry_tests::{Cluster, ClusterSpec, Damage, FileSystem, busybox_rootfs, until, within};
 use serde_json::Value;
 
 /// The lease outlasts a reboot, so the leader never sees the node go down.
@@ -339,4 +339,51 @@ fn a_pinned_replica_waits_for_its_full_disk_without_failing() {
     cluster.until_settled("db", 1);
     assert_eq!(cluster.until_ready("db", 1)[0]["id"], waiting[0]["id"]);
     until_no_condition(&cluster);
+}
+
+#[test]
+fn a_replica_that_stops_while_its_record_is_unwritable_releases_its_image() {
+    let cluster = start(1, FileSystem::Ext4);
+    let rootfs = busybox_rootfs(cluster.dir()).to_string_lossy().into_owned();
+    let _ = cluster.gantry(&["image", "import", &rootfs, "busybox:v2"]).ok();
+    apply_web(&cluster, "one", 1);
+    let old = cluster.until_ready("web", 1);
+    // A directory in the place of the temporary file fails every save. A full disk does so only at times, because the stop frees space.
+    let replicas = cluster.lab.dir(NODE).join("data/agent/replicas");
+    let obstacle = replicas
+        .join(old[0]["id"].as_str().expect("an ID"))
+        .join("record.json.new");
+    until("no save is in progress", || {
+        fs::create_dir(&obstacle).map_err(|error| error.to_string())
+    });
+    apply(&cluster, &WEB.replace("COUNT", "1").replace(":v1", ":v2"));
+    cluster.until_settled("web", 1);
+    fs::remove_dir(&obstacle).expect("the stopped replica is retained");
+    until("the old image can be removed", || {
+        let output = cluster.gantry(&["image", "rm", "busybox:v1"]);
+        (output.code == 0).then_some(()).ok_or(output.err)
+    });
+}
+
+#[test]
+fn a_container_that_is_stopped_on_a_full_disk_stays_stopped_after_a_power_cut() {
+    let cluster = start(1, FileSystem::Ext4);
+    let run = ["run", "-d", "--name=box", "--restart=unless-stopped", "busybox:v1"];
+    let _ = cluster.gantry_on(NODE, &[&run[..], &["sleep", "1000"]].concat()).ok();
+    cluster.lab.fill_disk(NODE);
+    let _ = cluster.gantry_on(NODE, &["stop", "-t", "0", "box"]).ok();
+    within(REPORT_TIME, "the node has a condition", || {
+        prints(&cluster, &["explain", NODE], "No space left on device")
+    });
+    cluster.lab.free_disk(NODE);
+    // The condition outlasts the delay before a failed save is repeated.
+    until_no_condition(&cluster);
+    cluster.lab.cut_power(&[NODE]);
+    cluster.power_on(NODE);
+    // This waits until the agent has recovered the container, and would time out if that had started it.
+    let exit_code = until("the agent responds", || {
+        let output = cluster.gantry_on(NODE, &["wait", "box"]);
+        (output.code == 0).then_some(output.out).ok_or(output.err)
+    });
+    assert_eq!(exit_code.trim(), "137");
 }

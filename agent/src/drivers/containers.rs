@@ -659,6 +659,12 @@ impl Runtime for Containers {
         blocking(move || inner.find(replica, attempt)).await
     }
 
+    async fn is_of_earlier_boot(&self, replica: ReplicaId) -> bool {
+        let inner = Arc::clone(&self.inner);
+        let handle = blocking(move || Handle::open(&inner.bundle(replica), &inner.layout)).await;
+        handle.is_ok_and(|handle| handle.is_of_earlier_boot())
+    }
+
     async fn wait_process(&self, pid: u32) -> Result<(), ApiError> {
         let failed = |error: io::Error| wait_error(format!("process {pid}"), &error);
         match pidfd_open(Pid::from_raw(i32::try_from(pid).unwrap_or(i32::MAX))) {

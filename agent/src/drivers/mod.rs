@@ -298,6 +298,11 @@ pub trait Runtime: Send + Sync + 'static {
     /// Looks up the container of the given attempt.
     async fn find(&self, replica: ReplicaId, attempt: Attempt) -> Result<RecoveredContainer, ApiError>;
 
+    /// Returns whether the host is known to have rebooted since the container was last launched.
+    async fn is_of_earlier_boot(&self, _replica: ReplicaId) -> bool {
+        false
+    }
+
     /// Waits for a container's init process to exit, which happens before its exit status is persisted.
     async fn wait_process(&self, pid: u32) -> Result<(), ApiError>;
 

@@ -92,6 +92,7 @@ impl Worker {
             }
             let mut events = Vec::new();
             let mut found = Vec::new();
+            let mut reboots = Vec::new();
             for (reader, attempt, reruns, ignores_code) in wanted {
                 let id = reader.id;
                 let report_failure = |error: &ApiError| {
@@ -103,6 +104,9 @@ impl Worker {
                 let process = process::find(shared.drivers.runtime.as_ref(), id, attempt, report_failure).await;
                 if let RecoveredContainer::Exited(exit) = process {
                     events.extend(reader.read(exit).await);
+                    if shared.drivers.runtime.is_of_earlier_boot(id).await {
+                        reboots.push(Event::Container(reader.index, ContainerEvent::HostRebooted));
+                    }
                 }
                 let is_final = matches!(process, RecoveredContainer::Exited(exit) if exit.code == 0 || ignores_code);
                 let is_stale =
@@ -110,6 +114,7 @@ impl Worker {
                 found.push(if is_stale { RecoveredContainer::Missing } else { process });
             }
             events.push(Event::Recovered(found));
+            events.extend(reboots);
             Outcome::Events(events)
         }));
     }

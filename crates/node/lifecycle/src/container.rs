@@ -165,6 +165,7 @@ impl ContainerMachine {
                 actions.extend(self.on_hooks_finished(kind, error, policy, now));
             }
             ContainerEvent::Recovered(found) => actions = self.on_recovered(found, policy, now),
+            ContainerEvent::HostRebooted => self.forget_backoff(now),
             ContainerEvent::Tick => actions = self.on_tick(policy, now),
         }
         if self.is_ready() {

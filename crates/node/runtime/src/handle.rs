@@ -107,6 +107,12 @@ impl Handle {
         })
     }
 
+    /// Returns whether the host has rebooted since the container was launched.
+    #[must_use]
+    pub fn is_of_earlier_boot(&self) -> bool {
+        self.is_of_earlier_boot
+    }
+
     /// Returns a descriptor that becomes readable once the container's exit is recorded, or `None` if it exited before
     /// [`Handle::open`]. Register it with an event loop to wait for many containers at once, then call
     /// [`Handle::state`].

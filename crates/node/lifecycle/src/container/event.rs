@@ -150,6 +150,8 @@ pub enum ContainerEvent {
     },
     /// The agent restarted and looked up the container of the last attempt.
     Recovered(RecoveredContainer),
+    /// The exit that was recovered is from before a reboot of the host. Ends and resets the backoff.
+    HostRebooted,
     /// The time returned by [`crate::ContainerMachine::wake_at`] has been reached.
     Tick,
 }

@@ -1,9 +1,11 @@
 //! Recovery after an agent restart: reconciles the persisted state with the actual container.
 //!
 //! Hooks that were in progress run again, so like those of Kubernetes they run at least once.
+//!
+//! The backoff outlives the agent, but not a reboot: the kubelet and dockerd keep theirs in memory, so containers start at once.
 
-use gantry_model::Timestamp;
 use gantry_model::phase::Exit;
+use gantry_model::{DurationMs, Timestamp};
 
 use super::state::Goal;
 use super::termination::RunOutcome;
@@ -38,7 +40,18 @@ impl ContainerMachine {
             }
             (Stage::Idle | Stage::Ended(_), _) => {}
         }
+        if found == RecoveredContainer::Missing {
+            self.forget_backoff(now);
+        }
         vec![]
+    }
+
+    /// Makes a pending restart due, and the next delay the shortest.
+    pub(super) fn forget_backoff(&mut self, now: Timestamp) {
+        self.backoff.reset_delay();
+        if let Stage::Backoff { until } = &mut self.stage {
+            *until = now;
+        }
     }
 
     fn adopt(&mut self, pid: u32, at: Timestamp, policy: &ContainerPolicy, now: Timestamp) -> Vec<ContainerAction> {
@@ -96,8 +109,21 @@ impl ContainerMachine {
             Role::Standalone => self.end(Ending::Failed, reason),
             Role::Init if self.is_wanted() => self.reset(),
             Role::Init | Role::Sidecar | Role::Service | Role::Job | Role::Dependent(_) | Role::Ephemeral => {
-                self.restart_or_end(RunOutcome::Failed(reason), ran, &policy.after_interruption(), now);
+                self.restart_vanished(reason, ran, policy, now);
             }
+        }
+    }
+
+    /// Applies the restart policy, without its delay, to a container that was lost with its host.
+    ///
+    /// As in Docker, that uses up none of a limited number of attempts. It does count for a job, as in Kubernetes.
+    fn restart_vanished(&mut self, reason: String, ran: DurationMs, policy: &ContainerPolicy, now: Timestamp) {
+        let mut policy = policy.after_interruption();
+        policy.restart.delay = DurationMs::ZERO;
+        let history = self.backoff.clone();
+        self.restart_or_end(RunOutcome::Failed(reason), ran, &policy, now);
+        if policy.restart.max_attempts.is_some() && policy.role != Role::Job {
+            self.backoff = history;
         }
     }
 }

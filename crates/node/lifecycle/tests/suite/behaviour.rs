@@ -72,6 +72,22 @@ impl Fixture {
         self.step(Event::Tick);
     }
 
+    /// Lets the container fail, and starts it again after its backoff.
+    fn crash(&mut self) {
+        self.exit(1);
+        self.wake();
+        self.start();
+    }
+
+    fn cut_power(&mut self) {
+        self.step(Event::Recovered(vec![RecoveredContainer::Missing]));
+    }
+
+    /// Returns the time until the machine's next timer.
+    fn delay(&self) -> DurationMs {
+        self.machine.wake_at().expect("a timer is pending").since(self.now)
+    }
+
     fn phase(&self) -> Phase {
         self.machine.observed().phase
     }
@@ -332,6 +348,78 @@ fn replica_fails_with_its_exit_status_after_max_restarts() {
     fixture.exit(3);
     fixture.step(Event::Released);
     assert_eq!((fixture.phase(), fixture.message()), (Phase::Failed, "exit code 3"));
+}
+
+#[test]
+fn power_cuts_count_as_restarts_but_cause_no_backoff() {
+    let kubelet = RestartPolicy {
+        delay: DurationMs::secs(10),
+        delay_max: DurationMs::secs(300),
+        is_first_immediate: true,
+        ..RestartPolicy::default()
+    };
+    for role in [Role::Service, Role::Job] {
+        for restart in [kubelet.clone(), RestartPolicy::default()] {
+            let mut fixture = Fixture::running(ContainerPolicy {
+                restart,
+                ..policy_for(role)
+            });
+            for _ in 0..6 {
+                fixture.cut_power();
+                assert_eq!(fixture.delay(), DurationMs::ZERO, "{role:?}");
+                fixture.wake();
+                fixture.start();
+            }
+            assert_eq!(fixture.machine.observed().restarts, 6);
+        }
+    }
+}
+
+#[test]
+fn power_cut_resets_the_backoff_of_earlier_crashes() {
+    let mut fixture = Fixture::running(policy());
+    fixture.crash();
+    fixture.crash();
+    fixture.cut_power();
+    fixture.wake();
+    fixture.start();
+    fixture.exit(1);
+    assert_eq!(fixture.delay(), DurationMs(100));
+}
+
+#[test]
+fn pending_backoff_survives_an_agent_restart_but_not_a_power_cut() {
+    for is_exit_lost in [false, true] {
+        let mut fixture = Fixture::running(policy());
+        fixture.crash();
+        fixture.exit(1);
+        let exit = fixture.machine.containers()[0].last_exit().expect("it has exited");
+        fixture.step(Event::Recovered(vec![RecoveredContainer::Exited(exit)]));
+        assert_eq!(fixture.delay(), DurationMs(200));
+        if is_exit_lost {
+            fixture.cut_power();
+        } else {
+            fixture.step(Event::Container(0, ContainerEvent::HostRebooted));
+        }
+        assert_eq!(fixture.delay(), DurationMs::ZERO);
+        fixture.wake();
+        fixture.start();
+        fixture.exit(1);
+        assert_eq!(fixture.delay(), DurationMs(100));
+    }
+}
+
+#[test]
+fn power_cut_uses_up_an_attempt_only_of_a_job() {
+    for (role, is_restarted) in [(Role::Service, true), (Role::Job, false)] {
+        let mut fixture = Fixture::running(ContainerPolicy { role, ..on_failure(1) });
+        fixture.cut_power();
+        fixture.wake();
+        fixture.start();
+        fixture.exit(1);
+        let is_waiting = matches!(stage_of(&fixture.machine), Stage::Backoff { .. });
+        assert_eq!(is_waiting, is_restarted, "{role:?}");
+    }
 }
 
 #[test]

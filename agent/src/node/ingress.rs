@@ -337,16 +337,18 @@ impl State {
 
     /// Updates the replaced processes that have missed an update. Returns whether none is left.
     async fn resync(&self) -> bool {
-        let (Some(process), Some((content, settings))) = (&self.process, &self.applied) else {
+        let Some(process) = self.process.as_ref().filter(|process| process.needs_resync()) else {
             return true;
         };
-        if process.needs_resync() {
-            process.resync(settings.add_to(content.delta_from(None))).await;
+        match (&self.applied, &self.draining) {
+            (Some((content, settings)), _) => process.resync(settings.add_to(content.delta_from(None))).await,
+            (None, Some(frontends)) => process.resync_excluded(frontends.delta_from(None)).await,
+            (None, None) => return true,
         }
         !process.needs_resync()
     }
 
-    /// Lets the process of an excluded node finish its requests, which may wait for the endpoints in `frontends`.
+    /// Lets the processes of an excluded node finish their requests, which may wait for the endpoints in `frontends`.
     async fn drain(&mut self, process: &Handle, frontends: IngressContent) -> Result<(), ProcessError> {
         if self.draining.as_ref().is_some_and(|sent| sent.is_same_as(&frontends)) {
             return Ok(());

@@ -425,3 +425,26 @@ fn an_upload_that_outlasts_the_exclusion_of_its_node_wakes_its_service() {
     set_ingress(cluster, false);
     until_ingress_processes(cluster, 0);
 }
+
+#[test]
+fn an_upload_in_a_replaced_ingress_outlasts_two_exclusions_of_its_node() {
+    let cluster = &start(
+        1,
+        1,
+        &SLEEPING_WEB.replace("port: 80 }", "port: 80, body_buffer: true }"),
+    );
+    until_asleep(cluster, "web");
+    let upload = start_upload(cluster);
+
+    set_ingress(cluster, false);
+    set_ingress(cluster, true);
+    until_ingress_processes(cluster, 2);
+    // The current process is idle, and only the replaced one needs the woken replica.
+    set_ingress(cluster, false);
+    assert_eq!(finish(upload).ok().trim(), "1");
+    until_ingress_processes(cluster, 1);
+
+    // The process that lingers is replaced, and then exits.
+    set_ingress(cluster, true);
+    until_ingress_processes(cluster, 1);
+}

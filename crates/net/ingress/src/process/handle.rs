@@ -131,14 +131,25 @@ impl Handle {
     }
 
     /// Makes the process stop listening and exit once it has drained. Until then, each call updates the endpoints of its frontends, but
-    /// no rule. Replaced processes are stopped, because they may outlive this handle.
+    /// no rule. The same applies to the replaced processes.
     ///
     /// # Errors
     /// Fails if the process is unreachable or rejects the update.
     pub async fn exclude(&self, delta: SnapshotDelta) -> Result<(), ProcessError> {
-        self.predecessors.stop_all().await;
         let request = Request::Exclude(Box::new(delta));
+        // This comes first, because it removes the processes that have finished, and an idle process exits as soon as it is excluded.
+        self.predecessors.apply(&request).await;
+        if !self.predecessors.is_empty()
+            && let Err(error) = self.process.call::<()>(Request::Linger).await
+        {
+            tracing::info!(%error, "the previous ingress processes may get no more endpoints");
+        }
         self.process.call::<Vec<String>>(request).await.map(drop)
+    }
+
+    /// Like [`Self::resync`], for the frontends of an excluded node.
+    pub async fn resync_excluded(&self, full: SnapshotDelta) {
+        self.predecessors.resync(&Request::Exclude(Box::new(full))).await;
     }
 
     /// Returns whether any agent has called [`Self::exclude`]. Such a process never listens again.

@@ -76,7 +76,7 @@ impl Predecessors {
         Self::of(current)
     }
 
-    /// Sends a [`Request::Change`] to each process that has all earlier ones.
+    /// Sends a [`Request::Change`] or [`Request::Exclude`] to each process that has all earlier ones.
     pub(super) async fn apply(&self, change: &Request) {
         for link in self.linked() {
             if !link.has_missed_update.load(Relaxed) {
@@ -85,11 +85,15 @@ impl Predecessors {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.linked().is_empty()
+    }
+
     pub(super) fn needs_resync(&self) -> bool {
         self.linked().iter().any(|link| link.has_missed_update.load(Relaxed))
     }
 
-    /// Sends a full [`Request::Change`] to each process that has missed one, unless it still hangs.
+    /// Sends a full update to each process that has missed one, unless it still hangs.
     pub(super) async fn resync(&self, full: &Request) {
         for link in self.linked() {
             if link.has_missed_update.load(Relaxed)

@@ -2,11 +2,12 @@
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use gantry_daemon::{Control, ProcessError, Service};
 use gantry_env::Env;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::NAME;
@@ -24,7 +25,8 @@ const ROUTING_TIMEOUT: Duration = Duration::from_secs(60);
 const _: () = assert!(BUFFERING_DRAIN_TIMEOUT.as_secs() < ROUTING_TIMEOUT.as_secs());
 
 /// How long the requests of an excluded node may wait for endpoints. Its rules are frozen, so they must not stay in use for ever.
-const EXCLUSION_TIMEOUT: Duration = Duration::from_secs(300);
+/// This is the largest valid `queue.timeout`, so it ends no wait that began before the exclusion.
+const EXCLUSION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Interval between checks for remaining connections.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -54,6 +56,8 @@ pub async fn run(env: Arc<dyn Env>, confine: fn() -> std::io::Result<()>) -> Res
         shutdown: CancellationToken::new(),
         stopped: CancellationToken::new(),
         excluded: CancellationToken::new(),
+        has_frozen_rules: watch::Sender::new(false),
+        must_linger: AtomicBool::new(false),
     });
     tokio::spawn(limit_log());
     let drained = CancellationToken::new();
@@ -88,6 +92,10 @@ struct Server {
     stopped: CancellationToken,
     /// Cancelled when the node is excluded from the ingress. Unlike after `shutdown`, a restarted agent still adopts the process.
     excluded: CancellationToken,
+    /// Whether the last update was a [`Request::Exclude`]. A replaced process gets the current rules once the node is included again.
+    has_frozen_rules: watch::Sender<bool>,
+    /// See [`Request::Linger`].
+    must_linger: AtomicBool,
 }
 
 impl Service for Server {
@@ -97,13 +105,21 @@ impl Service for Server {
 
     async fn call(&self, request: Request) -> Result<Response, IngressError> {
         match request {
-            Request::Change(change) => self.apply_delta(|_| *change).await,
+            Request::Change(change) => {
+                self.has_frozen_rules.send_replace(false);
+                self.apply_delta(|_| *change).await
+            }
             Request::Exclude(change) => {
                 // An agent whose call has timed out must not take this for a process that still listens.
                 self.excluded.cancel();
+                self.has_frozen_rules.send_replace(true);
                 self.apply_delta(|snapshot| snapshot.keeping_rules(*change)).await
             }
             Request::IsExcluded => Ok(Response::IsExcluded(self.excluded.is_cancelled())),
+            Request::Linger => {
+                self.must_linger.store(true, Relaxed);
+                Ok(Response::Lingering)
+            }
             Request::Flush => {
                 drop(self.certificates.lock().await);
                 Ok(Response::Flushed)
@@ -146,27 +162,42 @@ impl Server {
     /// After the shutdown or the exclusion, cancels `drained` once no request needs the routes any more, or they have expired.
     async fn finish_requests(self: Arc<Self>, drained: CancellationToken) {
         self.shutdown.run_until_cancelled(self.excluded.cancelled()).await;
+        let predecessors_expired = tokio::time::sleep(EXCLUSION_TIMEOUT + ROUTING_TIMEOUT);
         tokio::select! {
             () = self.ingress.drain(Duration::MAX) => {}
             () = self.expire_routes() => {}
         }
         // The agent calls an excluded process until the process exits, is replaced or is stopped.
         self.shutdown.run_until_cancelled(self.drain()).await;
+        if self.must_linger.load(Relaxed) {
+            self.shutdown.run_until_cancelled(predecessors_expired).await;
+        }
         drained.cancel();
     }
 
     /// Completes [`ROUTING_TIMEOUT`] after the agent has stopped the process, or the exclusion has timed out. An agent that is absent may
     /// return at any time.
     async fn expire_routes(&self) {
-        self.stopped
-            .run_until_cancelled(tokio::time::sleep(EXCLUSION_TIMEOUT))
-            .await;
-        // A replaced process gets the current rules, even if it was excluded before.
-        if self.shutdown.is_cancelled() {
-            self.stopped.cancelled().await;
-        }
+        self.stopped.run_until_cancelled(self.exclusion_timed_out()).await;
         self.ingress.end_updates();
         tokio::time::sleep(ROUTING_TIMEOUT).await;
+    }
+
+    /// Completes once the rules have been frozen for [`EXCLUSION_TIMEOUT`] without interruption.
+    async fn exclusion_timed_out(&self) {
+        loop {
+            self.wait_for_rules(|is_frozen| *is_frozen).await;
+            let included = self.wait_for_rules(|is_frozen| !*is_frozen);
+            if tokio::time::timeout(EXCLUSION_TIMEOUT, included).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn wait_for_rules(&self, condition: fn(&bool) -> bool) {
+        let mut has_frozen_rules = self.has_frozen_rules.subscribe();
+        // This cannot fail, because `self` has the sender.
+        let _ = has_frozen_rules.wait_for(condition).await;
     }
 
     /// Waits until the last connection has closed. There is no deadline, because streams may last for days.

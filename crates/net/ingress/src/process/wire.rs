@@ -23,6 +23,9 @@ pub(super) enum Request {
     /// Stops listening for good, and applies a delta of the frontends without changing their rules. It is repeated for each delta.
     Exclude(Box<SnapshotDelta>),
     IsExcluded,
+    /// Keeps an excluded process running for as long as those that it has replaced may need endpoints. The agent updates them only while
+    /// there is a current process.
+    Linger,
     Shutdown,
 }
 
@@ -38,5 +41,6 @@ pub(super) enum Response {
     Demand(BTreeMap<ServiceId, Flow>),
     NeedsWakeUp(bool),
     IsExcluded(bool),
+    Lingering,
     ShuttingDown,
 }

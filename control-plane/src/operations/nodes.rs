@@ -229,9 +229,9 @@ fn recovery_hint(state: &State, node: &Node) -> Option<String> {
     let has_standby = volumes.iter().any(|volume| volume.standby_taken_at_ms.is_some());
     let has_backup = volumes.iter().any(|volume| volume.has_backup_policy);
     let commands = [
-        has_standby.then_some("`gantry volume promote NAME` to use a standby copy"),
-        has_backup.then_some("`gantry volume restore NAME` to use a backup"),
+        has_standby.then_some("`gantry volume promote --force NAME` to use a standby copy"),
+        has_backup.then_some("`gantry volume restore --force NAME` to use a backup"),
     ];
     let commands: Vec<&str> = commands.into_iter().flatten().collect();
-    (!commands.is_empty()).then(|| format!("if the node is lost, first run {}", commands.join(" or ")))
+    (!commands.is_empty()).then(|| format!("if the node is lost, switch it off and run {}", commands.join(" or ")))
 }

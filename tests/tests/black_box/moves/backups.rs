@@ -274,7 +274,10 @@ fn one_repository_restores_the_volume_of_a_lost_node_and_the_cluster() {
     cluster.lab.disconnect("h2");
     until("node rm suggests a restore", || {
         let refused = cluster.gantry(&["node", "rm", "h2"]).err;
-        refused.contains("gantry volume restore").then_some(()).ok_or(refused)
+        refused
+            .contains("gantry volume restore --force")
+            .then_some(())
+            .ok_or(refused)
     });
     assert_eq!(site.snapshots().unwrap(), [snapshot]);
     let failed = cluster.gantry(&["volume", "backup", "shop_data"]);

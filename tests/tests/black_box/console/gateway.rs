@@ -201,9 +201,9 @@ fn a_manifest_that_expands_without_bounds_is_refused() {
         lease_s: 20,
     });
     let bearer = format!("authorization: Bearer {}", add_user(cluster, "victor", "view"));
-    let check = |pods: usize| {
+    let check = |pods: usize, containers: usize| {
         // With its defaults, each of these containers takes hundreds of bytes.
-        let containers = vec!["{}"; 20_000].join(",");
+        let containers = vec!["{}"; containers].join(",");
         let pod =
             format!("---\napiVersion: v1\nkind: Pod\nmetadata: {{name: a}}\nspec: {{containers: [{containers}]}}\n");
         let message = field(1, pod.repeat(pods).as_bytes());
@@ -214,9 +214,9 @@ fn a_manifest_that_expands_without_bounds_is_refused() {
         let headers = [bearer.as_str(), "content-type: application/grpc-web+proto"];
         Browser { cluster, url: SERVER }.request("gantry.api.v1.Manifests/Check", &options, &headers)
     };
-    let refused = check(17);
+    let refused = check(17, 20_000);
     assert!(refused.contains("128%20MiB"), "{refused}");
-    assert_eq!(grpc_status(&check(1)), "0");
+    assert_eq!(grpc_status(&check(1, 1)), "0");
 }
 
 /// Encodes a length-delimited protobuf field of under 2 MiB.

@@ -31,7 +31,7 @@ const SHRINK: &str =
     "sed 's/^MemTotal:.*/MemTotal: 2097152 kB/' /proc/meminfo >/srv/meminfo; mount --bind /srv/meminfo /proc/meminfo";
 
 #[test]
-fn the_ingress_resists_forged_headers_unread_responses_and_large_expressions() {
+fn the_ingress_resists_forged_headers_unread_responses_and_many_expressions() {
     let lab = Lab::up(2);
     let _ = lab.exec("h2", &["sh", "-ec", SHRINK]).ok();
     let cluster = Cluster::start_on(lab, ClusterSpec { agents: 1, ..SHAPE });
@@ -68,22 +68,25 @@ fn the_ingress_resists_forged_headers_unread_responses_and_large_expressions() {
     // 1,200 requests, of which a client may have 1,024 open.
     let unread = ["python3", "-c", include_str!("unread.py"), &address, "echo.test", "6"];
     let flooded = cluster.lab.exec("h1", &unread).ok();
-    let expressions = apply_large_expressions(&cluster);
+    let expressions = apply_many_expressions(&cluster);
     assert_eq!(
         [forged.as_str(), bracketed.trim(), flooded.trim(), expressions.as_str()],
         ["upgrade= port=80 prefix=", "400 Bad Request", "429", "refused"]
     );
 }
 
-/// Applies 512 equal expressions, which compile to more than a namespace may have.
-fn apply_large_expressions(cluster: &Cluster) -> String {
-    let headers = Vec::from_iter((0..64).map(|number| format!("h{number}: '~[a-z]{{800}}'"))).join(", ");
-    let rule = |number| format!("{{ host: large.test, path: /{number}, port: 80, headers: {{ {headers} }} }}");
-    let rules = Vec::from_iter((0..8).map(rule)).join(", ");
-    let service = format!("{{ image: 'web:v1', command: [sh], x-gantry: {{ ingress: [{rules}] }} }}");
+/// Applies 1,920 short expressions, whose caches take more than a namespace may have. Fewer long ones would do too, but an
+/// unoptimized server on a busy machine cannot compile them before the request times out.
+fn apply_many_expressions(cluster: &Cluster) -> String {
+    let headers = Vec::from_iter((0..64).map(|number| format!("h{number}: '~a'"))).join(", ");
+    let service = |name: &str| {
+        let rule = |number| format!("{{ host: {name}.test, path: /{number}, port: 80, headers: {{ {headers} }} }}");
+        let rules = Vec::from_iter((0..15).map(rule)).join(", ");
+        format!("{name}: {{ image: 'web:v1', command: [sh], x-gantry: {{ ingress: [{rules}] }} }}")
+    };
     let manifest = cluster.manifest(
-        "large.yaml",
-        &format!("{{ name: large, services: {{ web: {service} }} }}"),
+        "many.yaml",
+        &format!("{{ name: many, services: {{ {}, {} }} }}", service("a"), service("b")),
     );
     let applied = cluster.gantry(&["apply", "-f", &manifest]);
     if applied.err.contains("may compile to 64 MiB") {

@@ -28,7 +28,9 @@ fn install(cluster: &Kubernetes, packages: &str) {
         .replace("BUNDLE", bundle.trim());
     let _ = cluster.apply(include_str!("../backups.yaml")).ok();
     let applied = cluster.apply(&manifest);
-    assert_eq!((applied.code, applied.err.as_str()), (0, ""));
+    // The operator mounts Python from the host, which is the only reason for a warning.
+    let others = Vec::from_iter(applied.err.lines().filter(|line| !line.contains("has host access")));
+    assert_eq!((applied.code, others), (0, vec![]));
     cluster.until_rolled_out("deployment/operator");
 }
 

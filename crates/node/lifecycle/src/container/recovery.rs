@@ -120,9 +120,13 @@ impl ContainerMachine {
     fn restart_vanished(&mut self, reason: String, ran: DurationMs, policy: &ContainerPolicy, now: Timestamp) {
         let mut policy = policy.after_interruption();
         policy.restart.delay = DurationMs::ZERO;
+        let is_free_attempt = policy.restart.max_attempts.is_some() && policy.role != Role::Job;
+        if is_free_attempt {
+            policy.restart.max_attempts = None;
+        }
         let history = self.backoff.clone();
         self.restart_or_end(RunOutcome::Failed(reason), ran, &policy, now);
-        if policy.restart.max_attempts.is_some() && policy.role != Role::Job {
+        if is_free_attempt {
             self.backoff = history;
         }
     }

@@ -423,6 +423,19 @@ fn power_cut_uses_up_an_attempt_only_of_a_job() {
 }
 
 #[test]
+fn a_service_on_its_last_attempt_survives_a_power_cut() {
+    let mut fixture = Fixture::running(on_failure(1));
+    fixture.crash();
+    fixture.cut_power();
+    assert!(matches!(stage_of(&fixture.machine), Stage::Backoff { .. }));
+    fixture.wake();
+    fixture.start();
+    fixture.exit(1);
+    fixture.step(Event::Released);
+    assert_eq!(fixture.phase(), Phase::Failed);
+}
+
+#[test]
 fn failed_start_after_a_run_follows_the_restart_policy() {
     let mut fixture = Fixture::running(on_failure(2));
     fixture.exit(1);

@@ -272,7 +272,7 @@ impl Actor {
             Command::Connect { joined, reply } => self.on_connect(joined, reply),
             Command::Disconnect { network, reply } => self.on_disconnect(&network, reply),
             Command::Persist { reply } => {
-                if self.saves.done && !self.saves.in_flight {
+                if self.saves.done && !self.saves.in_flight && self.saves.retry_at.is_none() {
                     return respond(reply, Ok(()));
                 }
                 self.saves.waiting.push(reply);

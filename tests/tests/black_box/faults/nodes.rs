@@ -387,3 +387,24 @@ fn a_container_that_is_stopped_on_a_full_disk_stays_stopped_after_a_power_cut() 
     });
     assert_eq!(exit_code.trim(), "137");
 }
+
+#[test]
+fn an_update_of_a_container_fails_while_its_record_is_unwritable() {
+    let cluster = start(1, FileSystem::Ext4);
+    let run = ["run", "-d", "--name=box", "busybox:v1", "sleep", "1000"];
+    let _ = cluster.gantry_on(NODE, &run).ok();
+    let containers = fs::read_dir(cluster.lab.dir(NODE).join("data/agent/containers")).expect("list the containers");
+    let directory = containers.flatten().next().expect("one container").path();
+    let obstacle = directory.join("record.json.new");
+    until("no save is in progress", || {
+        fs::create_dir(&obstacle).map_err(|error| error.to_string())
+    });
+    // The save fails before or after the request has begun to wait for it. Both orders occur within some tens of updates.
+    for attempts in 1..=60 {
+        let update = cluster.gantry_on(NODE, &["update", &format!("--restart=on-failure:{attempts}"), "box"]);
+        assert_ne!(update.code, 0, "update {attempts} was acknowledged");
+        assert!(update.err.contains("Is a directory"), "{}", update.err);
+    }
+    fs::remove_dir(&obstacle).expect("the container is retained");
+    let _ = cluster.gantry_on(NODE, &["update", "--restart=always", "box"]).ok();
+}

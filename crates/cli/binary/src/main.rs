@@ -60,6 +60,8 @@ fn main() -> ExitCode {
     };
     let is_daemon = cli.command.is_daemon();
     let runtime = if is_daemon {
+        #[cfg(target_os = "linux")]
+        gantry_sys::memory::use_one_arena();
         tokio::runtime::Builder::new_multi_thread()
             .worker_threads(DAEMON_THREADS)
             .enable_all()

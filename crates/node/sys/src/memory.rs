@@ -16,3 +16,14 @@ pub fn release_unused() {
         libc::malloc_trim(0);
     }
 }
+
+/// Makes all threads that start later share the main arena of the system allocator, so that [`release_unused`] can return what they
+/// free. glibc otherwise creates up to eight arenas per core, and `malloc_trim` does not shorten those: each keeps up to 64 MiB
+/// (`M_TRIM_THRESHOLD` in `mallopt(3)`). Call it before the process starts a thread. Child processes are not affected.
+pub fn use_one_arena() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: the call takes no pointer, and only stores a limit.
+    unsafe {
+        libc::mallopt(libc::M_ARENA_MAX, 1);
+    }
+}

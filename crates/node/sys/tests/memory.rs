@@ -2,8 +2,9 @@
 #![cfg(target_env = "gnu")]
 
 use std::process::Command;
+use std::sync::Barrier;
 
-use gantry_sys::memory::release_unused;
+use gantry_sys::memory::{release_unused, use_one_arena};
 
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
@@ -39,4 +40,32 @@ fn server_uses_jemalloc_if_it_is_linked_and_both_allocators_release_memory() {
         let stdout = String::from_utf8(again.expect("the test binary runs").stdout).expect("valid UTF-8");
         assert!(stdout.contains("ok. 1 passed"), "{stdout}");
     }
+}
+
+/// Each thread frees two large buffers. The first is mapped on its own, and raises glibc's threshold for that; the second then
+/// comes from the end of the thread's arena.
+#[test]
+fn memory_that_threads_have_freed_is_released() {
+    const THREADS: usize = 8;
+    const BUFFER_KIB: usize = 8 << 10;
+    use_one_arena();
+    let before = resident_kib();
+    let barrier = Barrier::new(THREADS);
+    let use_buffers = || {
+        for _ in 0..2 {
+            let buffer = std::hint::black_box(vec![1_u8; BUFFER_KIB << 10]);
+            barrier.wait();
+            drop(buffer);
+            barrier.wait();
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..THREADS {
+            scope.spawn(use_buffers);
+        }
+    });
+    release_unused();
+    let kept = resident_kib().saturating_sub(before);
+    // The test's own thread may already have a second arena, which others then share.
+    assert!(kept < THREADS * BUFFER_KIB / 2, "{kept} KiB");
 }

@@ -22,8 +22,10 @@ use crate::membership::identities;
 /// # Errors
 /// Fails on an unknown node, an unknown availability or a malformed label.
 pub async fn update(context: &Context, request: &UpdateNodeRequest) -> Result<Node, ApiError> {
+    Call::set_target(&request.node);
     let decide = |state: &State| {
         let node = lookup::node(state, &request.node)?;
+        Call::set_target(&node.name);
         let mut edited = node.clone();
         edit(&mut edited, request)?;
         let ops = Vec::from_iter((edited != *node).then(|| Op::put(edited.clone())));

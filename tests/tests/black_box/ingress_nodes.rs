@@ -78,6 +78,11 @@ fn only_ingress_nodes_receive_tls_keys() {
 
     let _ = label("h2", "gantry.ingress=false").ok();
     until_ingress_nodes_are(&cluster, &["h3"]);
+
+    let audit = cluster.json(&["audit"]).expect("the audit log can be read");
+    let mut records = audit.as_array().into_iter().flatten();
+    let update = records.find(|record| record["resource"] == "nodes" && record["outcome"] == "allowed");
+    assert_eq!(update.expect("the labels were audited")["name"], "h2");
 }
 
 #[test]

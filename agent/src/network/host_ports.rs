@@ -12,7 +12,7 @@ use gantry_dialer::AddressPolicy;
 use gantry_env::{Env, System};
 use gantry_model::ServiceId;
 use gantry_model::assignment::FrontendAssignment;
-use gantry_model::object::{LABEL_INGRESS, NodeCondition, PortConflict};
+use gantry_model::object::{NodeCondition, PortConflict};
 use gantry_model::spec::{PortMode, Protocol};
 use gantry_model::system_ports::pod_port;
 use gantry_netplan::{Host, HostListener, NodeNetwork};
@@ -101,6 +101,7 @@ impl HostPorts {
         }
         self.host.api_server = self.api_server(shared);
         self.host.runs_ingress = runs_ingress(shared);
+        self.host.is_ingress_draining = shared.cluster_view.load().is_ingress_draining();
         let mut network = Arc::clone(network);
         if network.host != self.host {
             Arc::make_mut(&mut network).host = self.host.clone();
@@ -127,6 +128,7 @@ impl HostPorts {
                 .collect(),
             control: self.custom_control_addresses(shared),
             runs_ingress: runs_ingress(shared),
+            is_ingress_draining: shared.cluster_view.load().is_ingress_draining(),
             api_server: self.api_server(shared),
             routed_networks: shared.dynamic_info.borrow().routed_networks.clone(),
         };
@@ -233,9 +235,7 @@ impl Claim {
 
 /// Returns whether the agent has the ingress enabled, and the operator has not excluded the node from it.
 fn runs_ingress(shared: &Shared) -> bool {
-    let view = shared.cluster_view.load();
-    let label = view.node.as_ref().and_then(|node| node.labels.get(LABEL_INGRESS));
-    shared.ingress.addresses() != [None; 2] && label.is_none_or(|value| value == "true")
+    shared.ingress.addresses() != [None; 2] && !shared.cluster_view.load().is_excluded_from_ingress()
 }
 
 /// Returns the ports in host mode of this node's replicas, so that a conflict is reported before they are ready.

@@ -80,6 +80,12 @@ impl ClusterView {
         label.is_some_and(|value| value != "true")
     }
 
+    /// Returns whether this node is excluded, but may still finish its requests.
+    #[must_use]
+    pub fn is_ingress_draining(&self) -> bool {
+        self.node.as_ref().is_some_and(|node| node.is_ingress_draining)
+    }
+
     /// Returns whether something that a pod of `before` can refer to may have changed.
     #[must_use]
     pub fn changes_pods_of(&self, before: &Self) -> bool {

@@ -66,7 +66,7 @@ struct State {
     process: Option<Arc<Handle>>,
     /// The last applied configuration, or `None` if unknown.
     applied: Option<(IngressContent, NodeSettings)>,
-    /// The frontends last sent to a process that drains because the node is excluded.
+    /// The backends last sent to a process that drains because the node is excluded.
     draining: Option<IngressContent>,
     /// Current errors of the ingress.
     problems: Vec<String>,
@@ -164,7 +164,7 @@ impl NodeIngress {
         state.adopt(spec).await;
         let updated = match state.process.clone() {
             Some(process) if cluster_view.is_excluded_from_ingress() => {
-                state.drain(&process, IngressContent::frontends_of(cluster_view)).await
+                state.drain(&process, IngressContent::backends_of(cluster_view)).await
             }
             Some(_) | None => state.reconcile(spec, content, settings).await,
         };
@@ -342,22 +342,22 @@ impl State {
         };
         match (&self.applied, &self.draining) {
             (Some((content, settings)), _) => process.resync(settings.add_to(content.delta_from(None))).await,
-            (None, Some(frontends)) => process.resync_excluded(frontends.delta_from(None)).await,
+            (None, Some(backends)) => process.resync_excluded(backends.delta_from(None)).await,
             (None, None) => return true,
         }
         !process.needs_resync()
     }
 
-    /// Lets the processes of an excluded node finish their requests, which may wait for the endpoints in `frontends`.
-    async fn drain(&mut self, process: &Handle, frontends: IngressContent) -> Result<(), ProcessError> {
-        if self.draining.as_ref().is_some_and(|sent| sent.is_same_as(&frontends)) {
+    /// Lets the processes of an excluded node finish their requests, which may wait for the endpoints in `backends`.
+    async fn drain(&mut self, process: &Handle, backends: IngressContent) -> Result<(), ProcessError> {
+        if self.draining.as_ref().is_some_and(|sent| sent.is_same_as(&backends)) {
             return Ok(());
         }
         self.applied = None;
         self.problems.clear();
-        let delta = frontends.delta_from(self.draining.take().as_ref());
+        let delta = backends.delta_from(self.draining.take().as_ref());
         process.exclude(delta).await?;
-        self.draining = Some(frontends);
+        self.draining = Some(backends);
         Ok(())
     }
 

@@ -26,9 +26,12 @@ pub(super) struct IngressContent {
 }
 
 impl IngressContent {
-    /// Selects only the frontends that rules lead to, whose endpoints an excluded node still receives.
-    pub(super) fn frontends_of(view: &ClusterView) -> Self {
-        let mut content = Self::default();
+    /// Selects what an excluded node still receives of its backends: the frontends that rules lead to, and the redacted routes.
+    pub(super) fn backends_of(view: &ClusterView) -> Self {
+        let mut content = Self {
+            routes: view.routes.clone(),
+            ..Self::default()
+        };
         for frontend in view.services.values().filter(|frontend| frontend.ingress.is_some()) {
             content.frontends.insert(frontend.id, Arc::clone(frontend));
         }

@@ -648,6 +648,7 @@ fn missing_image_is_fetched_from_another_node() {
             second_tunnel_key: None,
             has_kernel_wireguard: false,
             runs_ingress: false,
+            is_ingress_draining: false,
             zone: None,
             attached: Vec::new(),
         });

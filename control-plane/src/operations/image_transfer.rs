@@ -153,6 +153,7 @@ mod tests {
             metadata: Default::default(),
             joined_at: Timestamp(joined_at),
             keeps_volumes: false,
+            ingress_draining_since: None,
         };
         let mut nodes = [node(1, 20), node(2, 10), node(3, 30)];
         assert_eq!(most_trusted(nodes.iter().collect()).unwrap().id, NodeId(2));

@@ -252,6 +252,7 @@ mod tests {
             metadata: Default::default(),
             joined_at: Timestamp(1),
             keeps_volumes: false,
+            ingress_draining_since: None,
         }
     }
 

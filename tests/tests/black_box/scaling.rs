@@ -448,3 +448,69 @@ fn an_upload_in_a_replaced_ingress_outlasts_two_exclusions_of_its_node() {
     set_ingress(cluster, true);
     until_ingress_processes(cluster, 1);
 }
+
+/// A sleeping service on `h3` that admits only ingress nodes, and whose rule has a credential.
+const RESTRICTED_WEB: &str = "  web:
+    <<: *site
+    ports: ['8080:PORT']
+    deploy: { update_config: { monitor: 1s }, placement: { constraints: [node.hostname == h3] } }
+    x-gantry:
+      ingress: { host: web.test, port: PORT, body_buffer: true, request_headers: { set: { X-Key: key-for-PORT } } }
+      policy: [{ from: [192.0.2.0/24] }]
+      sleep_after: 2s
+";
+
+fn restricted_web(port: &str) -> String {
+    format!("{BASE}{RESTRICTED_WEB}")
+        .replace("-p 80", "-p PORT")
+        .replace("PORT", port)
+}
+
+fn start_restricted_web() -> Cluster {
+    let cluster = Cluster::start(shape(1, 2));
+    cluster.import_replicated_busybox();
+    let _ = apply(&cluster, &restricted_web("80")).ok();
+    until_asleep(&cluster, "web");
+    cluster
+}
+
+#[test]
+fn a_policy_admits_an_excluded_node_across_a_restart_of_the_server_until_its_drain_ends() {
+    let cluster = &start_restricted_web();
+    let upload = start_upload(cluster);
+    set_ingress(cluster, false);
+    cluster.fake_clock("h1");
+    cluster.until_servers(1);
+    assert_eq!(finish(upload).ok().trim(), "1");
+
+    let _ = apply(cluster, &restricted_web("80").replace("sleep_after: 2s", "")).ok();
+    until_policy_admits(cluster, true);
+    cluster.lab.set_clock_offset("h1", 11 * 60);
+    until_policy_admits(cluster, false);
+}
+
+/// Waits until a process on `h2` can connect to the replica, or cannot although the replica's own node can.
+fn until_policy_admits(cluster: &Cluster, is_admitted: bool) {
+    until(&format!("the policy admits h2: {is_admitted}"), || {
+        let replicas = cluster.json(&["ps"])?;
+        let address = replicas[0]["address"].as_str().ok_or(replicas.to_string())?;
+        let command = ["curl", "-fsS", "--noproxy", "*", "-m", "2", address];
+        let connects = ["h2", "h3"].map(|host| cluster.lab.exec(host, &command).code == 0);
+        (connects == [is_admitted, true])
+            .then_some(())
+            .ok_or(format!("{connects:?}"))
+    });
+}
+
+#[test]
+fn an_upload_on_an_excluded_node_follows_its_service_to_another_port() {
+    let cluster = &start_restricted_web();
+    let upload = start_upload(cluster);
+    let _ = cluster
+        .gantry(&["cluster", "update", "--ingress-nodes", "labeled"])
+        .ok();
+    until_listening(cluster, false);
+    let _ = apply(cluster, &restricted_web("81")).ok();
+    until_asleep(cluster, "web");
+    assert_eq!(finish(upload).ok().trim(), "1");
+}

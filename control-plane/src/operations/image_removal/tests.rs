@@ -41,6 +41,7 @@ fn node(id: u64, status: NodeStatus, since: Timestamp) -> Object {
         metadata: Default::default(),
         joined_at: Timestamp(1),
         keeps_volumes: false,
+        ingress_draining_since: None,
     })
 }
 

@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 use crate::context::Context;
 use crate::context::term::TermHandle;
 use crate::leader_tasks::{
-    WarmCache, allocate_addresses, back_up_volumes, collect_watches, expire_previous_lease, fan_out_changes, lead,
-    publish_servers, pull_images, remove_volumes, renew_certificates, rotate_tunnel_keys,
+    WarmCache, allocate_addresses, back_up_volumes, collect_watches, end_ingress_drains, expire_previous_lease,
+    fan_out_changes, lead, publish_servers, pull_images, remove_volumes, renew_certificates, rotate_tunnel_keys,
 };
 use crate::operations::sign_in::recheck_sessions;
 use crate::recovery;
@@ -183,6 +183,7 @@ fn start_term(context: &Arc<Context>, term: u64, mut warm_cache: WarmCache, awai
     handle.spawn(recheck_sessions(context.clone()));
     handle.spawn(expire_previous_lease(context.clone()));
     handle.spawn(allocate_addresses(context.clone()));
+    handle.spawn(end_ingress_drains(context.clone()));
     handle.spawn(back_up_volumes(context.clone()));
     handle.spawn(remove_volumes(context.clone()));
     handle.spawn(scale_machine_pools(context.clone(), handle.clone()));

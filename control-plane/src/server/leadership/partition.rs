@@ -182,6 +182,7 @@ fn node() -> Node {
         metadata: Default::default(),
         joined_at: Timestamp(1),
         keeps_volumes: false,
+        ingress_draining_since: None,
     }
 }
 

@@ -365,6 +365,7 @@ impl State {
         if let Object::Node(node) = &mut object {
             let previous = self.node(node.id);
             node.track_taints(previous, at);
+            self.track_ingress_label(node, at);
             self.record_node_transition(node, at);
             self.record_node_conditions(node, at);
             self.expire_reports(node, at, changes);
@@ -373,6 +374,9 @@ impl State {
             self.track_recoverable(node, at, changes);
             self.release_deleted_volumes(node, at, changes);
             self.track_modified_files(node, at, changes);
+        }
+        if let Object::Cluster(cluster) = &object {
+            self.track_ingress_selection(cluster.config.ingress_nodes, at, changes);
         }
         if let Object::Resource(resource) = &object {
             self.store_version(resource, at, changes);
@@ -656,6 +660,7 @@ mod tests {
             metadata: Default::default(),
             joined_at: Timestamp(1),
             keeps_volumes: false,
+            ingress_draining_since: None,
         }
     }
 

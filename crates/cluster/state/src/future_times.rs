@@ -136,6 +136,7 @@ fn edit_all<'a>(times: impl IntoIterator<Item = &'a mut Timestamp>, edit: &mut E
 
 fn edit_node(node: &mut Node, edit: &mut Edit<'_>) {
     edit_all([&mut node.status_since, &mut node.joined_at], edit);
+    edit_all(&mut node.ingress_draining_since, edit);
     if let Some(metadata) = node.metadata.as_set_mut() {
         edit_all(metadata.tainted_at.values_mut(), edit);
     }

@@ -34,6 +34,7 @@ mod history;
 mod image_locations;
 mod image_quota;
 mod index;
+mod ingress_drains;
 mod intern;
 mod invariant;
 mod modified_files;

@@ -71,32 +71,6 @@ impl IngressSnapshot {
         self.address_policy = delta.address_policy;
         self.gateway_address = delta.gateway_address;
     }
-
-    /// Limits a delta to the frontends of this snapshot, and keeps their rules. Routes, gateways and secrets stay too.
-    pub(crate) fn keeping_rules(&self, mut delta: SnapshotDelta) -> SnapshotDelta {
-        if delta.is_full {
-            let listed: BTreeSet<ServiceId> = delta.frontends.iter().map(|frontend| frontend.id).collect();
-            delta.removed_frontends = self
-                .frontends
-                .keys()
-                .copied()
-                .filter(|id| !listed.contains(id))
-                .collect();
-        }
-        let frontends = delta.frontends.into_iter().filter_map(|mut frontend| {
-            let known = self.frontends.get(&frontend.id)?;
-            Arc::make_mut(&mut frontend).ingress.clone_from(&known.ingress);
-            Some(frontend)
-        });
-        SnapshotDelta {
-            frontends: frontends.collect(),
-            removed_frontends: delta.removed_frontends,
-            host_ports: self.host_ports.clone(),
-            address_policy: self.address_policy.clone(),
-            gateway_address: self.gateway_address,
-            ..SnapshotDelta::default()
-        }
-    }
 }
 
 fn update<K: Ord + Clone, V>(map: &mut OrdMap<K, Arc<V>>, removed: &[K], changed: Vec<Arc<V>>, id: fn(&V) -> K) {

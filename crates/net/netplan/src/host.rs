@@ -43,6 +43,8 @@ pub struct Host {
     pub ingress_ports: BTreeSet<u16>,
     /// Whether the node runs the ingress, and thus serves the gateways itself.
     pub runs_ingress: bool,
+    /// Whether the node no longer does so, but finishes its requests.
+    pub is_ingress_draining: bool,
     /// Addresses of servers and agents with a non-default port. An unspecified address stands for every address of this node.
     pub control: BTreeSet<SocketAddr>,
     /// The server that the API address leads to. `None` on a node that knows no IPv4 address of a server.

@@ -95,7 +95,7 @@ pub struct Peer {
     pub zone: Option<String>,
     /// Its standalone containers that are attached to a network.
     pub attached: Vec<AttachedContainer>,
-    /// Whether it runs the ingress.
+    /// Whether it runs the ingress, if only to finish its requests.
     pub runs_ingress: bool,
 }
 
@@ -276,7 +276,7 @@ impl From<&PeerAssignment> for Peer {
             has_kernel_wireguard: peer.has_kernel_wireguard,
             zone: peer.zone.clone(),
             attached: peer.attached.clone(),
-            runs_ingress: peer.runs_ingress,
+            runs_ingress: peer.runs_ingress || peer.is_ingress_draining,
         }
     }
 }

@@ -138,7 +138,8 @@ impl<'a> Policies<'a> {
         if access.is_routed {
             rules.push(format!("{DIRECT} ip saddr @{INGRESS_NODES} accept"));
         }
-        if access.is_routed && is_published && self.network.host.runs_ingress {
+        let host = &self.network.host;
+        if access.is_routed && is_published && (host.runs_ingress || host.is_ingress_draining) {
             rules.push("fib saddr type local accept".to_string());
         }
         let required = match policy.required_ingress.as_slice() {

@@ -45,6 +45,7 @@ fn node() -> Assignment {
         recovery: None,
         unverified_volumes: Vec::new(),
         sleeping_volumes: Default::default(),
+        is_ingress_draining: false,
         csi: None,
         images_to_prepare: Vec::new(),
         internal: Default::default(),
@@ -62,6 +63,7 @@ fn peer(id: u64) -> Assignment {
         second_tunnel_key: None,
         has_kernel_wireguard: false,
         runs_ingress: false,
+        is_ingress_draining: false,
         zone: None,
         attached: Vec::new(),
     })

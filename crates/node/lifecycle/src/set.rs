@@ -287,7 +287,7 @@ impl AssignmentSet {
         &self.services
     }
 
-    /// Returns the stored routes. Only an ingress node has any.
+    /// Returns the stored routes. Only an ingress node, also a draining one, has any.
     #[must_use]
     pub const fn routes(&self) -> &OrdMap<ServiceId, Arc<RouteAssignment>> {
         &self.routes
@@ -363,6 +363,7 @@ mod tests {
             recovery: None,
             unverified_volumes: Vec::new(),
             sleeping_volumes: Default::default(),
+            is_ingress_draining: false,
             csi: None,
             images_to_prepare: Vec::new(),
             internal: Default::default(),

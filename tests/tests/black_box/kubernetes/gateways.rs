@@ -1,6 +1,8 @@
 //! The Gateway API on real clusters, with definitions that have no schema.
 
+use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
+use std::process::{Child, Stdio};
 
 use gantry_tests::{ClusterSpec, Kubernetes, Lab, Stream, under_load, until};
 use serde_json::{Value, json};
@@ -256,6 +258,94 @@ fn a_failover_a_rollout_and_a_drain_drop_no_request() {
     }
     assert_eq!(virtual_ip(cluster, "team", "inner"), fixture.inner);
     fixture.revoke_grant();
+}
+
+const FLOATING_ADDRESS: &str = "10.77.0.200";
+
+/// Waits until one of `nodes` holds the floating address, and returns it.
+fn until_holder<'a>(cluster: &Kubernetes, nodes: &[&'a str]) -> &'a str {
+    until(&format!("one of {nodes:?} holds the address"), || {
+        let listed = cluster.json(&["cluster", "addresses"])?;
+        let holder = nodes.iter().find(|node| listed[0]["nodes"] == json!([node]));
+        holder.copied().ok_or(listed.to_string())
+    })
+}
+
+/// Waits until a node has no ingress listener at a gateway's target port.
+fn until_not_listening(cluster: &Kubernetes, node: &str) {
+    until(&format!("the ingress of {node} no longer listens"), || {
+        let listeners = cluster.lab.exec(node, &["ss", "-Hltn", "sport >= :61000"]).ok();
+        listeners.is_empty().then_some(()).ok_or(listeners)
+    });
+}
+
+/// Connects to the TCP listener at the floating address. The client sends its request once it has read a line.
+fn connect_to_floating_address(cluster: &Kubernetes) -> Child {
+    let script = format!(
+        "exec 3<>/dev/tcp/{FLOATING_ADDRESS}/9000; echo >&2; read -r; printf 'GET / HTTP/1.0\\r\\n\\r\\n' >&3; timeout 20 cat <&3"
+    );
+    let mut command = cluster.lab.command("h1");
+    command.args(["bash", "-ec", &script]);
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let mut client = command.spawn().expect("bash is installed");
+    let line = BufReader::new(client.stderr.as_mut().expect("it is a pipe"))
+        .lines()
+        .next();
+    assert_eq!(line.and_then(Result::ok).as_deref(), Some(""));
+    client
+}
+
+#[test]
+fn excluding_the_holder_of_a_floating_address_drops_no_request() {
+    let Some(fixture) = Fixture::start(1, 3) else { return };
+    let cluster = &fixture.cluster;
+    let exclude = |node| {
+        drop(
+            cluster
+                .gantry(&["node", "update", node, "--label-add", "gantry.ingress=false"])
+                .ok(),
+        )
+    };
+    exclude("h4");
+    // As the older Gateway, it would get the pool's only address.
+    let _ = cluster.kubectl(&["delete", "gateway", "front"]).ok();
+    let _ = cluster
+        .gantry(&["cluster", "update", "--add-floating-pool", FLOATING_ADDRESS])
+        .ok();
+    let holder = until_holder(cluster, &["h2", "h3"]);
+    let successor = if holder == "h2" { "h3" } else { "h2" };
+    fixture.until_response("h1", FLOATING_ADDRESS, "team 200");
+    until_not_listening(cluster, "h4");
+
+    let mut client = connect_to_floating_address(cluster);
+    let streams = [("h1", FLOATING_ADDRESS), ("h4", &fixture.inner)].map(|(host, address)| Stream {
+        name: address.to_string(),
+        host,
+        inside: None,
+        target: format!("{address}:80"),
+        path: "/",
+        keep_alive: false,
+        connections: 2,
+    });
+    let exclusion = || {
+        // This node forwards to the ingress nodes, and is the last to learn of the change.
+        cluster.process("agent", "h4").signal("STOP");
+        exclude(holder);
+        until_holder(cluster, &[successor]);
+        cluster.process("agent", "h4").signal("CONT");
+        until_not_listening(cluster, holder);
+    };
+    let load = Path::new(env!("CARGO_BIN_EXE_load"));
+    let load_stats = under_load(cluster, load, &streams, ("gateways", "exclusion"), exclusion);
+    writeln!(client.stdin.as_mut().expect("it is a pipe")).expect("the client waits");
+    let response = client.wait_with_output().expect("the client exits");
+    assert!(response.stdout.ends_with(b"team"), "{response:?}");
+    for stats in load_stats {
+        assert!(stats.failed == 0 && stats.requests > 0, "{stats:?}");
+    }
 }
 
 #[test]

@@ -36,7 +36,7 @@ fn of(state: &State, namespace: &Name, isolation: &Isolation) -> IsolationDiagno
         diagnosis.nodes += 1;
         if node.facts.runs_server {
             diagnosis.server_nodes.push(node.name.clone());
-        } else if runs_ingress(state, node.id) {
+        } else if runs_ingress(state, node.id) || node.ingress_draining_since.is_some() {
             diagnosis.ingress_nodes.push(node.name.clone());
         }
         let running = state.replicas_on(node.id).filter(|replica| replica.holds_resources());

@@ -7,7 +7,7 @@ use crate::api;
 
 message! { object::Node => api::Node {
     id, name, address, subnet, labels, availability, status, status_since as status_since_ms, facts,
-    joined_at as joined_at_ms, keeps_volumes,
+    joined_at as joined_at_ms, keeps_volumes, ingress_draining_since as ingress_draining_since_ms,
 } except { metadata: Default::default() } }
 
 enumeration! { object::Availability => api::Availability { Active, Pause, Drain } default Active }

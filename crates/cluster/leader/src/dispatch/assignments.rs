@@ -4,10 +4,8 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use gantry_model::assignment::{
-    Assignment, AssignmentKey, FrontendIngress, NodeAssignment, PodAssignment, ReplicaAssignment,
-};
-use gantry_model::object::{ClusterRecord, LABEL_INGRESS, Node, Replica, StopCause, Suspension};
+use gantry_model::assignment::{Assignment, AssignmentKey, NodeAssignment, PodAssignment, ReplicaAssignment};
+use gantry_model::object::{ClusterRecord, IngressRole, LABEL_INGRESS, Node, Replica, StopCause, Suspension};
 use gantry_model::phase::Desired;
 use gantry_model::{ByteSize, DurationMs, Name, NodeId, ReplicaId};
 use gantry_reconcile::keeps_writable_layers;
@@ -15,6 +13,7 @@ use gantry_state::{Change, Object, State};
 
 use super::assignment_cache::SharedAssignments;
 use super::members::Networks;
+use super::redaction::{with_only_backends, without_rules};
 use super::sent::{HashedAssignment, credentials_mark, metadata_mark};
 use super::{ingress, pod_names};
 
@@ -40,10 +39,14 @@ pub fn assignment(
             let hashed = shared
                 .is_routed_from(networks, *id)
                 .then(|| shared.assignment(state, key))??;
-            match shared.ingress.confidential.contains(id) && !ingress::runs_on(state, node) {
-                true => Some(without_rules(&hashed.assignment)),
-                false => Some(hashed),
+            if !shared.ingress.confidential.contains(id) {
+                return Some(hashed);
             }
+            Some(match ingress::role_of(state, node) {
+                IngressRole::Serving => hashed,
+                IngressRole::Draining => with_only_backends(&hashed.assignment),
+                IngressRole::Excluded => without_rules(&hashed.assignment),
+            })
         }
         AssignmentKey::Peer(id) => (*id != node).then(|| shared.assignment(state, key))?,
         AssignmentKey::Data(id) => {
@@ -51,18 +54,13 @@ pub fn assignment(
             let is_used = || replicas_on(state, node).any(|replica| data_keys(state, replica).contains(key));
             (is_served || is_used()).then(|| shared.assignment(state, key))?
         }
-        AssignmentKey::Route(_) | AssignmentKey::Gateway(_) => {
-            ingress::runs_on(state, node).then(|| shared.assignment(state, key))?
-        }
+        AssignmentKey::Route(_) => match ingress::role_of(state, node) {
+            IngressRole::Serving => shared.assignment(state, key),
+            IngressRole::Draining => Some(with_only_backends(&shared.assignment(state, key)?.assignment)),
+            IngressRole::Excluded => None,
+        },
+        AssignmentKey::Gateway(_) => ingress::runs_on(state, node).then(|| shared.assignment(state, key))?,
     }
-}
-
-fn without_rules(assignment: &Assignment) -> HashedAssignment {
-    let mut assignment = assignment.clone();
-    if let Assignment::Frontend(frontend) = &mut assignment {
-        Arc::make_mut(frontend).ingress = Some(FrontendIngress::default());
-    }
-    HashedAssignment::new(assignment)
 }
 
 /// Returns the keys of all assignments that `node` may have, except peers.
@@ -170,6 +168,7 @@ fn node_assignment(state: &State, id: NodeId) -> Option<NodeAssignment> {
         volume_moves: state.move_assignments(id),
         unverified_volumes: unverified_volumes(node),
         sleeping_volumes: super::demand::sleeping_volumes(state, node),
+        is_ingress_draining: ingress::role_of(state, id) == IngressRole::Draining,
         csi: super::csi::csi_assignment(state, node).map(Arc::new),
         images_to_prepare: state.images_to_prepare(id),
         recovery: state

@@ -6,6 +6,7 @@
 
 use gantry_model::NodeId;
 use gantry_model::assignment::AssignmentKey;
+use gantry_model::object::IngressRole;
 use gantry_state::State;
 
 use super::assignment_cache::SharedAssignments;
@@ -24,8 +25,10 @@ pub fn assignment_hashes(
     let own = assignment(state, shared, node, networks, &AssignmentKey::Node);
     let mut hashes = Vec::from_iter(own.map(|hashed| (AssignmentKey::Node, hashed.hash)));
     let mut others = Vec::new();
-    if ingress::runs_on(state, node) {
+    let role = ingress::role_of(state, node);
+    if role != IngressRole::Excluded {
         others = shared.ingress.keys(state);
+        others.retain(|key| role == IngressRole::Serving || matches!(key, AssignmentKey::Route(_)));
     }
     for replica in state.replicas_on(node) {
         let Some(revision) = shared.revision_summary(state, replica.service, replica.revision) else {
@@ -50,6 +53,9 @@ pub fn assignment_hashes(
     let keys = frontends.into_iter().map(AssignmentKey::Frontend).chain(others);
     hashes.extend(keys.filter_map(|key| match key {
         AssignmentKey::Frontend(id) if shared.ingress.confidential.contains(&id) => {
+            Some((key, assignment(state, shared, node, networks, &key)?.hash))
+        }
+        AssignmentKey::Route(_) if role == IngressRole::Draining => {
             Some((key, assignment(state, shared, node, networks, &key)?.hash))
         }
         _ => Some((key, shared.hash(state, &key)?)),

@@ -2,7 +2,7 @@
 
 use gantry_model::NodeId;
 use gantry_model::assignment::{FrontendIngress, PreviousRoute, TrafficSplit};
-use gantry_model::object::{IngressNodes, Replica, Rollout, RolloutKind, RolloutState, Service};
+use gantry_model::object::{IngressNodes, IngressRole, Replica, Rollout, RolloutKind, RolloutState, Service};
 use gantry_model::spec::{IngressRule, RolloutStrategy, WeightedBackend};
 use gantry_state::{Change, Claimant, Frontend, Object, State};
 
@@ -139,7 +139,14 @@ fn split(state: &State, service: &Service) -> Option<TrafficSplit> {
 
 /// Returns whether a node runs the ingress. No other node receives its certificates and keys.
 pub fn runs_on(state: &State, node: NodeId) -> bool {
-    state.node(node).is_some_and(|node| selection(state).includes(node))
+    role_of(state, node) == IngressRole::Serving
+}
+
+/// Returns a node's part in the ingress. An unknown node is excluded.
+pub fn role_of(state: &State, node: NodeId) -> IngressRole {
+    state
+        .node(node)
+        .map_or(IngressRole::Excluded, |node| selection(state).role_of(node))
 }
 
 /// Returns whether there are ingress rules and ready nodes, but none of those runs the ingress.

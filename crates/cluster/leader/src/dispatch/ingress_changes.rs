@@ -155,7 +155,7 @@ mod tests {
 
     use gantry_model::id_map::mix;
     use gantry_model::object::{
-        ClusterConfig, ClusterRecord, LABEL_INGRESS, Node, NodeFacts, RootCertificate, Service,
+        ClusterConfig, ClusterRecord, IngressRole, LABEL_INGRESS, Node, NodeFacts, RootCertificate, Service,
     };
     use gantry_model::resource::{DataObject, Resource, Spec};
     use gantry_model::{DataId, NodeId, Timestamp};
@@ -241,8 +241,10 @@ mod tests {
             }
             _ => {
                 let backend = json!({ "target": { "frontend": format!("o{}", choose(3)), "port": 80 } });
-                let rule =
-                    json!({ "host": format!("h{}.test", choose(2)), "path": "/", "backends": [backend], "tls": tls });
+                let rule = json!({
+                    "host": format!("h{}.test", choose(2)), "path": "/", "backends": [backend], "tls": tls,
+                    "conditions": { "headers": [{ "name": "x-token", "value": "hunter2" }] },
+                });
                 parse(json!({ "route": { "rules": [rule] } }))
             }
         };
@@ -276,6 +278,7 @@ mod tests {
         let mut held = hashes(&first);
         let mut batch = Vec::new();
         let mut most = 0;
+        let mut redacted_routes = 0;
         for index in 2..3_000 {
             let transaction = Transaction::new(Timestamp(index), vec![random_op(&state, index)]);
             let (outcome, changes) = state.apply(index, 1, &transaction);
@@ -296,8 +299,14 @@ mod tests {
             }
             let (_, expected) = full(&state);
             assert_eq!(held, hashes(&expected), "step {index}");
-            let private = held.range(AssignmentKey::Data(DataId(0))..).count();
-            if !super::super::runs_ingress(&state, HERE) {
+            let mut private = held.range(AssignmentKey::Data(DataId(0))..).count();
+            let role = super::super::ingress::role_of(&state, HERE);
+            if role == IngressRole::Draining {
+                let routes = held.keys().filter(|key| matches!(key, AssignmentKey::Route(_))).count();
+                private -= routes;
+                redacted_routes += routes;
+            }
+            if role != IngressRole::Serving {
                 assert!(
                     private == 0 && !format!("{expected:?}").contains("hunter2"),
                     "step {index}"
@@ -306,5 +315,6 @@ mod tests {
             most = most.max(private);
         }
         assert!(most > 6, "the node must once have secrets, routes and gateways");
+        assert!(redacted_routes > 0, "the node must once drain");
     }
 }

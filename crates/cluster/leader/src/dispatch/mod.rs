@@ -23,6 +23,7 @@ mod overlaps;
 mod peers;
 mod pod_names;
 mod port_fault;
+mod redaction;
 mod referrers;
 mod routes;
 mod sent;

@@ -14,7 +14,7 @@ use gantry_model::NodeId;
 use gantry_model::assignment::{AssignmentKey, PeerAssignment};
 use gantry_model::assignment_digest::AssignmentDigest;
 use gantry_model::id_map::IdMap;
-use gantry_model::object::Node;
+use gantry_model::object::{IngressRole, Node};
 use gantry_state::{Change, Object, State};
 
 use super::ingress;
@@ -151,5 +151,6 @@ pub fn peer_assignment(state: &State, node: &Node) -> Option<PeerAssignment> {
         zone: node.zone().cloned(),
         attached: node.facts.attached.clone(),
         runs_ingress: ingress::selection(state).includes(node),
+        is_ingress_draining: ingress::selection(state).role_of(node) == IngressRole::Draining,
     })
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use gantry_model::NodeId;
 use gantry_model::assignment::{AssignmentKey, FrontendDelta};
 use gantry_model::assignment_digest::{AssignmentDigest, BucketMask};
+use gantry_model::object::IngressRole;
 use gantry_state::State;
 
 use super::assignment_cache::SharedAssignments;
@@ -23,8 +24,8 @@ pub struct NodeSet {
     number: u64,
     /// The node's networks. Together with cluster-wide published ports, they determine which services it routes to.
     networks: Networks,
-    /// Whether the node ran the ingress as of the last set.
-    runs_ingress: bool,
+    /// The node's part in the ingress as of the last set.
+    ingress_role: IngressRole,
     sent: SentHashes,
 }
 
@@ -100,7 +101,7 @@ impl NodeSet {
             node,
             number,
             networks,
-            runs_ingress: ingress::runs_on(state, node),
+            ingress_role: ingress::role_of(state, node),
             sent: SentHashes::of(&hashes),
         };
         (set, delta)
@@ -120,8 +121,8 @@ impl NodeSet {
         pending: Pending,
     ) -> Option<AssignmentDelta> {
         let mut keys = pending.keys;
-        if keys.contains(&AssignmentKey::Node) && self.runs_ingress != ingress::runs_on(state, self.node) {
-            self.runs_ingress = !self.runs_ingress;
+        if keys.contains(&AssignmentKey::Node) && self.ingress_role != ingress::role_of(state, self.node) {
+            self.ingress_role = ingress::role_of(state, self.node);
             keys.extend(shared.ingress.keys(state));
             keys.extend(shared.ingress.confidential.iter().copied().map(AssignmentKey::Frontend));
         }

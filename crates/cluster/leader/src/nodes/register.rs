@@ -213,6 +213,7 @@ impl<'a> Registration<'a> {
             metadata: Default::default(),
             joined_at: at,
             keeps_volumes: false,
+            ingress_draining_since: None,
         };
         if is_submitted(self.state, &node.name) {
             node.availability = Availability::Drain;

@@ -6,6 +6,7 @@ pub mod addresses;
 pub(crate) mod autoscale;
 pub mod certificate;
 pub mod garbage;
+pub mod ingress_drains;
 pub mod machines;
 pub mod pulls;
 pub(crate) mod rebalance;

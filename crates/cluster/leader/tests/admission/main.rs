@@ -7,6 +7,7 @@ mod empty_volumes;
 mod faults;
 mod follow;
 mod frontends;
+mod ingress_drains;
 mod limits;
 mod migrations;
 mod moves;
@@ -109,6 +110,7 @@ impl Cluster {
             metadata: Default::default(),
             joined_at: Timestamp(1),
             keeps_volumes: false,
+            ingress_draining_since: None,
         };
         self.commit(&Transaction::new(Timestamp(1), vec![Op::put(node)]));
     }

@@ -438,7 +438,7 @@ pub fn objects() -> Vec<Object> {
         Object::from(record::<Node>(json!({
             "id": NODE, "name": "alpha", "address": "192.0.2.1:7601", "subnet": "10.128.0.0/24", "labels": { "zone": "a" },
             "status": "ready", "status_since": AT, "facts": facts, "joined_at": AT,
-            "keeps_volumes": true,
+            "keeps_volumes": true, "ingress_draining_since": AT,
         }))),
         Object::from(record::<Service>(json!({
             "id": SERVICE, "namespace": "shop", "name": "web", "spec": ServiceSpec::default(), "revision": 1,

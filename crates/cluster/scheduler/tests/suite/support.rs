@@ -74,6 +74,7 @@ pub fn node(number: u64) -> Node {
         metadata: Default::default(),
         joined_at: Timestamp(0),
         keeps_volumes: false,
+        ingress_draining_since: None,
     }
 }
 

@@ -149,6 +149,7 @@ fn node() -> impl Strategy<Value = Object> {
             metadata: Default::default(),
             joined_at: Timestamp(since),
             keeps_volumes: false,
+            ingress_draining_since: None,
         })
     })
 }

@@ -145,6 +145,9 @@ pub struct NodeAssignment {
     /// The node's volumes that a service which can sleep needs at its next wake-up, each with that service as `NAMESPACE/NAME`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sleeping_volumes: BTreeMap<String, String>,
+    /// See [`crate::object::IngressRole::Draining`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_ingress_draining: bool,
     /// The images that replicas will soon need here.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub images_to_prepare: Vec<crate::object::ImageRequest>,
@@ -737,6 +740,9 @@ pub struct PeerAssignment {
     /// Whether the peer runs the ingress.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub runs_ingress: bool,
+    /// See [`crate::object::IngressRole::Draining`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_ingress_draining: bool,
 }
 
 #[cfg(test)]

@@ -6,7 +6,22 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::{LABEL_INGRESS, Node};
-use crate::KeywordError;
+use crate::{DurationMs, KeywordError};
+
+/// How long a node is [draining](IngressRole::Draining): the largest `queue.timeout`, and a minute for its agent to learn of the exclusion.
+pub const INGRESS_DRAIN_PERIOD: DurationMs = DurationMs::secs(660);
+
+/// A node's part in the ingress.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IngressRole {
+    /// It accepts requests, and receives all rules and keys.
+    Serving,
+    /// It has just been excluded, and finishes the requests that it has accepted. Network policies still admit it, and it learns the ports
+    /// of backends, but it receives no key or credential.
+    Draining,
+    /// It has no part in the ingress.
+    Excluded,
+}
 
 /// Which nodes run the ingress.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +42,18 @@ impl IngressNodes {
     pub fn includes(self, node: &Node) -> bool {
         let label = node.labels.get(LABEL_INGRESS);
         label.map_or(self != Self::Labeled, |value| value == "true")
+    }
+
+    /// Returns the part that `node` has in the ingress.
+    #[must_use]
+    pub fn role_of(self, node: &Node) -> IngressRole {
+        if self.includes(node) {
+            IngressRole::Serving
+        } else if node.ingress_draining_since.is_some() {
+            IngressRole::Draining
+        } else {
+            IngressRole::Excluded
+        }
     }
 }
 

@@ -44,7 +44,7 @@ pub use data::DataRecord;
 pub use default_certificate::DefaultCertificate;
 pub use identity::{IdentityRecord, Revocation, RevocationList};
 pub use image::{BlobRef, ImageRecord, LocalImage, ManifestKind, ManifestMetadata, TagRecord};
-pub use ingress_nodes::IngressNodes;
+pub use ingress_nodes::{INGRESS_DRAIN_PERIOD, IngressNodes, IngressRole};
 pub use keys::{CaRotation, ClusterKeys, KeyPolicy, RootCertificate, UnlockKey};
 pub use machine::{LABEL_MACHINE_POOL, Machine, MachinePhase, MachineTemplate};
 pub use node::{

@@ -37,6 +37,9 @@ pub struct Node {
     /// Whether a drain leaves the volumes, and the replicas that they pin, on the node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_volumes: bool,
+    /// When the node was excluded from the ingress, for as long as it is [draining](super::IngressRole::Draining).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ingress_draining_since: Option<Timestamp>,
     /// Lease status; the leader writes it on each change.
     pub status: NodeStatus,
     /// When the status last changed.

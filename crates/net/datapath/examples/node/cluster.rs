@@ -109,6 +109,7 @@ pub fn node((services, endpoints): (u32, u32)) -> NodeNetwork {
         recovery: None,
         unverified_volumes: Vec::new(),
         sleeping_volumes: Default::default(),
+        is_ingress_draining: false,
         csi: None,
         images_to_prepare: Vec::new(),
         internal: Default::default(),

@@ -394,6 +394,7 @@ impl Node {
             recovery: None,
             unverified_volumes: Vec::new(),
             sleeping_volumes: Default::default(),
+            is_ingress_draining: false,
             csi: None,
             images_to_prepare: Vec::new(),
             internal: Default::default(),

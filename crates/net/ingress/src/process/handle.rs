@@ -130,8 +130,8 @@ impl Handle {
         Ok(())
     }
 
-    /// Makes the process stop listening and exit once it has drained. Until then, each call updates the endpoints of its frontends, but
-    /// no rule. The same applies to the replaced processes.
+    /// Makes the process stop listening and exit once it has drained. Until then, each call updates the endpoints and ports of its
+    /// backends, and nothing else. The same applies to the replaced processes.
     ///
     /// # Errors
     /// Fails if the process is unreachable or rejects the update.
@@ -147,7 +147,7 @@ impl Handle {
         self.process.call::<Vec<String>>(request).await.map(drop)
     }
 
-    /// Like [`Self::resync`], for the frontends of an excluded node.
+    /// Like [`Self::resync`], for the backends of an excluded node.
     pub async fn resync_excluded(&self, full: SnapshotDelta) {
         self.predecessors.resync(&Request::Exclude(Box::new(full))).await;
     }

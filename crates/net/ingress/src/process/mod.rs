@@ -3,6 +3,7 @@
 //! **Invariant:** while there are rules, the ingress addresses are always bound. A client that connects during a
 //! handover waits in the accept queue.
 
+mod exclusion;
 mod handle;
 mod predecessors;
 mod serve;

@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use gantry_daemon::{Control, ProcessError, Service};
 use gantry_env::Env;
+use gantry_model::object::INGRESS_DRAIN_PERIOD;
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::NAME;
+use super::exclusion::keeping_rules;
 use super::wire::{Request, Response};
 use crate::certificates::Certificates;
 use crate::ingress::{Config, Ingress, IngressError};
@@ -27,6 +29,11 @@ const _: () = assert!(BUFFERING_DRAIN_TIMEOUT.as_secs() < ROUTING_TIMEOUT.as_sec
 /// How long the requests of an excluded node may wait for endpoints. Its rules are frozen, so they must not stay in use for ever.
 /// This is the largest valid `queue.timeout`, so it ends no wait that began before the exclusion.
 const EXCLUSION_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// How long an excluded process with gateways still listens. Other nodes forward new connections to it until they have
+/// applied the exclusion too, which takes milliseconds unless an agent is restarting.
+const GATEWAY_CLOSE_DELAY: Duration = Duration::from_secs(10);
+const _: () = assert!(GATEWAY_CLOSE_DELAY.as_secs() + EXCLUSION_TIMEOUT.as_secs() < INGRESS_DRAIN_PERIOD.0 / 1000);
 
 /// Interval between checks for remaining connections.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -113,7 +120,7 @@ impl Service for Server {
                 // An agent whose call has timed out must not take this for a process that still listens.
                 self.excluded.cancel();
                 self.has_frozen_rules.send_replace(true);
-                self.apply_delta(|snapshot| snapshot.keeping_rules(*change)).await
+                self.apply_delta(|snapshot| keeping_rules(snapshot, *change)).await
             }
             Request::IsExcluded => Ok(Response::IsExcluded(self.excluded.is_cancelled())),
             Request::Linger => {
@@ -162,6 +169,11 @@ impl Server {
     /// After the shutdown or the exclusion, cancels `drained` once no request needs the routes any more, or they have expired.
     async fn finish_requests(self: Arc<Self>, drained: CancellationToken) {
         self.shutdown.run_until_cancelled(self.excluded.cancelled()).await;
+        if !self.ingress.table().snapshot().gateways.is_empty() {
+            self.shutdown
+                .run_until_cancelled(tokio::time::sleep(GATEWAY_CLOSE_DELAY))
+                .await;
+        }
         let predecessors_expired = tokio::time::sleep(EXCLUSION_TIMEOUT + ROUTING_TIMEOUT);
         tokio::select! {
             () = self.ingress.drain(Duration::MAX) => {}

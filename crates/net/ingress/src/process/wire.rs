@@ -20,7 +20,7 @@ pub(super) enum Request {
     TakeDemand,
     /// A long poll. The response is whether a request needs a wake-up.
     WaitForDemand,
-    /// Stops listening for good, and applies a delta of the frontends without changing their rules. It is repeated for each delta.
+    /// Stops listening for good, and applies only the endpoints and ports of a delta. It is repeated for each delta.
     Exclude(Box<SnapshotDelta>),
     IsExcluded,
     /// Keeps an excluded process running for as long as those that it has replaced may need endpoints. The agent updates them only while

@@ -48,6 +48,7 @@ fn network() -> NodeNetwork {
         recovery: None,
         unverified_volumes: Vec::new(),
         sleeping_volumes: Default::default(),
+        is_ingress_draining: false,
         csi: None,
         images_to_prepare: Vec::new(),
         internal: Default::default(),

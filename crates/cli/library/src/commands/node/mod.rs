@@ -380,6 +380,7 @@ mod tests {
             metadata: Default::default(),
             joined_at: Timestamp(0),
             keeps_volumes: false,
+            ingress_draining_since: None,
         };
         let text = table(vec![node], Timestamp(300_000)).render(false);
         let expected = "\

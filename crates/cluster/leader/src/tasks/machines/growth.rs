@@ -408,6 +408,7 @@ fn hypothetical_node(state: &State, id: NodeId, template: &MachineTemplate) -> N
         labels: template.labels.clone(),
         availability: Availability::Active,
         keeps_volumes: false,
+        ingress_draining_since: None,
         status: NodeStatus::Ready,
         status_since: Timestamp(0),
         facts: NodeFacts {

@@ -54,6 +54,7 @@ impl World {
             metadata: Default::default(),
             joined_at: self.now,
             keeps_volumes: false,
+            ingress_draining_since: None,
         };
         self.write(vec![Op::put(node)]);
         id

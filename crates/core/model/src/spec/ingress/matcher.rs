@@ -40,6 +40,15 @@ pub struct Conditions {
 
 static_default!(Conditions);
 
+impl Conditions {
+    /// Empties the values that headers and query parameters must have, and keeps their names.
+    pub fn clear_values(&mut self) {
+        for condition in self.headers.iter_mut().chain(&mut self.query) {
+            condition.value.clear();
+        }
+    }
+}
+
 impl fmt::Display for Conditions {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let headers = self.headers.iter().map(|header| format!("header {header}"));

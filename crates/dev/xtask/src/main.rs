@@ -47,8 +47,8 @@ commands:
   rocksdb DIR
             Compile RocksDB into DIR/librocksdb.a
   tidy      Check file headers, file lengths, terminology, variables, stored types, the CLI's printing, searches in
-            messages, the daemons' file writes, programs, connections and lossy conversions, the tests that SECURITY.md
-            names, error types, the Kubernetes kinds and fields, lookups of a replica's spec, the dependencies between crates and import cycles";
+            messages, the daemons' file writes, programs, connections and lossy conversions, the tests of the security
+            promises, error types, the Kubernetes kinds and fields, lookups of a replica's spec, the dependencies between crates and import cycles";
 
 fn main() -> ExitCode {
     let command = std::env::args().nth(1);

@@ -1,8 +1,8 @@
-//! Checks that each promise in `SECURITY.md` names a test, and that the test exists.
+//! Checks that each promise in `docs/design/security-promises.md` names a test, and that the test exists.
 
 use crate::sources::Source;
 
-const DOCUMENT: &str = "SECURITY.md";
+const DOCUMENT: &str = "docs/design/security-promises.md";
 
 /// The header of the tables whose rows are promises.
 const HEADER: &str = "| Promise | Checked by |";
@@ -56,8 +56,8 @@ mod tests {
             source("tests/a.rs", "#[test]\nfn present() {}"),
         ];
         let expected = [
-            "SECURITY.md:4: there is no test `renamed`",
-            "SECURITY.md:5: name the test that checks this promise",
+            "docs/design/security-promises.md:4: there is no test `renamed`",
+            "docs/design/security-promises.md:5: name the test that checks this promise",
         ];
         assert_eq!(check(&sources), expected);
     }

@@ -18,7 +18,7 @@ pub fn without_rules(assignment: &Assignment) -> HashedAssignment {
     HashedAssignment::new(assignment)
 }
 
-/// Returns a frontend or a route as a draining node receives it: each rule says only which requests go to which ports.
+/// Returns a frontend or a route as a draining node receives it: each rule specifies only which requests go to which ports.
 pub fn with_only_backends(assignment: &Assignment) -> HashedAssignment {
     let mut assignment = assignment.clone();
     if let Assignment::Frontend(frontend) = &mut assignment

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 use gantry_model::event::EventKind;
 use gantry_model::object::{Availability, LABEL_MACHINE_POOL, Machine, MachinePhase, Node, NodeStatus, TokenRecord};
-use gantry_model::{CLOCK_TOLERANCE, DurationMs, NodeId};
+use gantry_model::{CLOCK_TOLERANCE, DurationMs, NodeId, plural};
 use gantry_state::{Key, NewEvent, Object, Op, State};
 
 use super::obstacles;
@@ -78,18 +78,26 @@ impl Lifecycle<'_> {
     pub(super) fn adopt_unknown(&mut self) {
         let state = self.state;
         let listed = self.listing.into_iter().flat_map(|listing| &listing.ids);
-        let unknown = listed.filter(|id| state.machine(**id).is_none());
+        let mut unknown = listed.filter(|id| state.machine(**id).is_none());
         let known = self
             .pool
             .machines(state)
             .filter(|machine| machine.phase == MachinePhase::Lost);
         // One beyond the maximum is enough to stop the growth of the pool.
         let room = (self.pool.max as usize + 1).saturating_sub(known.count());
-        for id in unknown.take(room) {
+        for id in unknown.by_ref().take(room) {
             let machine = new_machine(state, self.pool, *id, self.clocks);
             if state.node(*id).is_none_or(|node| node.name == machine.name) {
                 self.lose(machine, "the cluster has no record of it");
             }
+        }
+        let omitted = unknown.count();
+        if omitted > 0 {
+            let message = format!(
+                "the provider has {} than are shown; let the lost ones join again or delete them, to see the others",
+                plural(omitted, "more lost machine")
+            );
+            self.round.report.pools.insert(self.pool.name.clone(), message);
         }
     }
 
@@ -278,7 +286,9 @@ impl Lifecycle<'_> {
 
     fn usage(&self, node: &Node) -> Option<&'static str> {
         if node.status == NodeStatus::Down {
-            Some("its node is down, so it cannot be checked for data")
+            Some(
+                "its node is down, so it cannot be checked for data; if it will not return, remove it with `gantry node rm`",
+            )
         } else if obstacles::is_empty(self.state, node.id) {
             None
         } else {

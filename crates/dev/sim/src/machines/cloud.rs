@@ -1,6 +1,6 @@
 //! A model of a provider and its machines.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_leader::tasks::machines::{Call, Reply};
 use gantry_model::{DurationMs, MilliCpu, NodeId, TokenId};
@@ -45,6 +45,8 @@ pub(super) struct Instance {
     /// It has a standalone container, of which the state knows nothing.
     pub(super) has_data: bool,
     pub(super) is_cut_off: bool,
+    /// Its agent has learnt that its identity is revoked. Like the real one, it never uses that again, even after a restore.
+    pub(super) is_rejected: bool,
 }
 
 /// A creation or, without an instance, a deletion that is yet to take effect.
@@ -62,6 +64,8 @@ pub(super) struct Cloud {
     pub(super) fault: Option<Fault>,
     /// How many machines it has ever started.
     pub(super) created: usize,
+    /// The machines that were deleted behind the cluster's back. A creation that has timed out can still start one again, with an empty disk.
+    pub(super) destroyed: BTreeSet<String>,
     /// The replies on their way to the leader, each with the time of its arrival.
     pub(super) replies: Vec<(DurationMs, Call, Reply)>,
     effects: Vec<Effect>,

@@ -29,6 +29,9 @@ use crate::Violation;
 /// Each machine has room for two replicas.
 const REPLICAS_MAX: u32 = 8;
 
+/// Each round of remedies reveals up to five further lost machines.
+const REMEDY_ROUNDS_MAX: u32 = 10;
+
 /// Runs the faults of a seed, and returns the first violation.
 #[must_use]
 pub fn run(seed: u64, bug: Option<Bug>, verbose: bool) -> Option<Violation> {
@@ -82,7 +85,11 @@ fn disturb_machine(world: &mut World, step: u64) {
     let node = instance.identity.and_then(|id| world.state.node(id));
     match step {
         15 => instance.is_cut_off = !instance.is_cut_off,
-        16 => drop(world.cloud.instances.remove(name)),
+        16 => {
+            world.cloud.instances.remove(name);
+            world.cloud.destroyed.insert(name.clone());
+        }
+        _ if instance.is_rejected => {}
         _ => {
             let is_removable = |availability| availability == Availability::Drain && world.slow_write.is_some();
             instance.has_data |= node.is_some_and(|node| !is_removable(node.availability));
@@ -99,16 +106,13 @@ fn heal(world: &mut World, may_lose: bool) {
     }
     world.apply("web", service(0, 1));
     settle(world);
-    for (name, instance) in world.cloud.instances.clone() {
-        let record = world.state.machines().find(|machine| machine.name == name);
-        match (record.map(|machine| machine.phase), instance.identity) {
-            (Some(MachinePhase::Running), _) => {}
-            (Some(MachinePhase::Lost), Some(id)) if may_lose && !world.state.is_revoked(&id.to_string()) => {
-                world.write(vec![Op::put(identity(id, None))]);
-            }
-            (Some(MachinePhase::Lost), _) if may_lose => drop(world.cloud.instances.remove(&name)),
-            (phase, _) => world.violate("leak", format!("{name} exists, and is {phase:?}")),
+    let mut rounds = 0;
+    while apply_remedies(world, may_lose) && world.violation.is_none() {
+        rounds += 1;
+        if rounds > REMEDY_ROUNDS_MAX {
+            world.violate("leak", format!("the remedies do not end: {:?}", world.report));
         }
+        settle(world);
     }
     // Without any machine, the list is empty, and proves nothing.
     if world.cloud.instances.is_empty() {
@@ -121,6 +125,36 @@ fn heal(world: &mut World, may_lose: bool) {
             world.write(world.removal(machine.id));
         }
     }
+}
+
+/// Does what the report asks of the operator. Returns whether the next report will ask for more.
+fn apply_remedies(world: &mut World, may_lose: bool) -> bool {
+    let has_omitted = world
+        .report
+        .pools
+        .values()
+        .any(|text| text.contains("more lost machine"));
+    let mut has_more = has_omitted;
+    for (name, instance) in world.cloud.instances.clone() {
+        let usable_identity = instance.identity.filter(|_| !instance.is_rejected);
+        let is_recreated = world.cloud.destroyed.contains(&name);
+        let record = world.state.machines().find(|machine| machine.name == name);
+        match (record.map(|machine| (machine.phase, machine.id)), usable_identity) {
+            // It cannot use the certificate of its node, which therefore stays down.
+            (Some((MachinePhase::Running, id)), None) if is_recreated || instance.is_rejected => {
+                world.write(world.removal(id));
+                has_more = true;
+            }
+            (Some((MachinePhase::Running, _)), _) => {}
+            (Some((MachinePhase::Lost, _)), Some(id)) if may_lose && !world.state.is_revoked(&id.to_string()) => {
+                world.write(vec![Op::put(identity(id, None))]);
+            }
+            (Some((MachinePhase::Lost, _)), _) if may_lose || is_recreated => drop(world.cloud.instances.remove(&name)),
+            (None, _) if may_lose && has_omitted => {}
+            (record, _) => world.violate("leak", format!("{name} exists, and is {record:?}")),
+        }
+    }
+    has_more
 }
 
 fn check_convergence(world: &mut World) {

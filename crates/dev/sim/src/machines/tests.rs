@@ -62,6 +62,24 @@ fn first_seeds_violate_no_invariant() {
 }
 
 #[test]
+fn more_lost_machines_than_the_maximum_are_reported() {
+    assert_eq!(run(996, None, false), None);
+}
+
+#[test]
+fn a_destroyed_machine_that_a_late_creation_starts_again_has_a_remedy() {
+    // It returns after the removal of its node, and before.
+    for seed in [143, 807] {
+        assert_eq!(run(seed, None, false), None, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_restore_does_not_bring_back_a_machine_that_the_provider_is_deleting() {
+    assert_eq!(run(2893, None, false), None);
+}
+
+#[test]
 fn injected_bugs_are_detected() {
     for (bug, invariant) in [
         (Bug::NoInspection, "data"),

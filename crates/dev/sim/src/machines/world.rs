@@ -210,12 +210,19 @@ impl World {
         let now = self.env.monotonic();
         let mut agents = Vec::from_iter(self.fixed.iter().map(|(id, cpu)| (*id, format!("n{id}"), *cpu)));
         for (name, instance) in self.cloud.instances.clone() {
-            if instance.is_cut_off || instance.boots_at.is_none_or(|at| at > now) {
+            if instance.is_cut_off || instance.is_rejected || instance.boots_at.is_none_or(|at| at > now) {
                 continue;
             }
             match instance.identity {
                 // A restored cluster refuses the identities that it has lost.
                 Some(id) if self.state.identity(&id.to_string()).is_none() => {}
+                Some(id) if self.state.is_revoked(&id.to_string()) => {
+                    let rejected = Instance {
+                        is_rejected: true,
+                        ..instance
+                    };
+                    self.cloud.instances.insert(name, rejected);
+                }
                 Some(id) => agents.push((id, name, instance.cpu)),
                 None => {
                     let identity = self.enroll(instance.token);
@@ -413,6 +420,7 @@ impl World {
                     identity: None,
                     has_data: false,
                     is_cut_off: false,
+                    is_rejected: false,
                 };
                 self.cloud
                     .change(call, (machine.name.clone(), Some(instance)), now, &mut self.rng);

@@ -250,6 +250,8 @@ pub(crate) async fn run_maintenance(service: &NodeService, shutdown: &Cancellati
                 logs.expire(now, has_disk_pressure);
                 let collected = dirs.collect(&mut unused_pod_logs, has_disk_pressure);
                 faults::record("remove the directories of removed pods", &collected);
+                // By itself, glibc returns only the end of its heap, which one long-lived allocation can pin.
+                gantry_sys::memory::release_unused();
                 unused_pod_logs
             })
             .await;

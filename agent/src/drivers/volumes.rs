@@ -31,7 +31,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use async_trait::async_trait;
-use gantry_env::{Env, System, sync_dir};
+use gantry_env::{Env, System, sync_dir, write_disposable};
 use gantry_image_store::ImageConfig;
 use gantry_lifecycle::Failure;
 use gantry_model::claim_volumes::original_name;
@@ -619,7 +619,7 @@ fn io_failure(action: &str, path: &Path, error: &io::Error) -> Failure {
 /// Writes a disposable file, which every start writes again.
 fn write(path: &Path, value: &impl serde::Serialize) -> Result<(), Failure> {
     let text = serde_json::to_vec(value).unwrap_or_default();
-    fs::write(path, text).map_err(|error| io_failure("write", path, &error))
+    write_disposable(path, &text).map_err(|error| io_failure("write", path, &error))
 }
 
 fn timestamp(time: SystemTime) -> Timestamp {

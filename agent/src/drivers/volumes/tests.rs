@@ -63,6 +63,21 @@ fn named_volumes_belong_to_the_node_and_anonymous_ones_to_the_replica() {
 }
 
 #[test]
+fn a_start_does_not_hide_the_user_of_a_volume_from_a_reader() {
+    let dir = tempfile::tempdir().expect("a temp dir");
+    let volumes = LocalVolumes::new(dir.path().to_path_buf());
+    let start = |owner| volumes.ready(&owner, &[volume(Some("db"), None)], &BTreeSet::new());
+    start(owner()).expect("created");
+    let reader = fs::File::open(dir.path().join("volumes/shop_db").join(USED)).expect("it exists");
+    let other = VolumeOwner {
+        service: "shop/backup".to_string(),
+        ..owner()
+    };
+    start(other).expect("found again");
+    assert_eq!(io::read_to_string(reader).expect("it is readable"), "\"shop/db\"");
+}
+
+#[test]
 fn stored_device_requires_an_external_volume_or_a_standalone_container() {
     let dir = tempfile::tempdir().expect("a temp dir");
     let volumes = LocalVolumes::new(dir.path().to_path_buf());

@@ -101,6 +101,20 @@ pub fn write_atomic(path: &Path, content: &[u8], options: WriteOptions) -> io::R
     sync_dir(dir.unwrap_or(Path::new(".")))
 }
 
+/// Replaces a disposable file that others may be reading or writing, without a sync. The replacement is atomic unless the disk is full:
+/// then the file is overwritten, which reuses its blocks.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn write_disposable(path: &Path, content: &[u8]) -> io::Result<()> {
+    match write_atomic(path, content, WriteOptions::PUBLIC.unsynced().concurrent()) {
+        Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+            fs::write(path, content)
+        }
+        result => result,
+    }
+}
+
 /// Gives a complete temporary file its name.
 fn publish(file: &File, temporary: &Path, path: &Path, options: WriteOptions) -> io::Result<()> {
     if options.sync {

@@ -15,7 +15,9 @@ use gantry_model::{DataId, DurationMs, NodeId, ReplicaId, ServerId, ServiceId, S
 
 pub use backoff::Backoff;
 pub use clock_history::{ClockHistory, ClockHistoryFile};
-pub use file::{WriteOptions, read_checksummed, sync_dir, with_checksum, write_atomic, write_checksummed};
+pub use file::{
+    WriteOptions, read_checksummed, sync_dir, with_checksum, write_atomic, write_checksummed, write_disposable,
+};
 pub use seeded::Seeded;
 pub use system::System;
 

@@ -24,7 +24,7 @@ const DAEMON_DIRS: [&str; 11] = [
 ];
 
 /// The ways to open a file for writing, and to skip the sync of an atomic write.
-const WRITES: [&str; 13] = [
+const WRITES: [&str; 14] = [
     "fs::write(",
     "fs::copy(",
     "File::create(",
@@ -38,6 +38,7 @@ const WRITES: [&str; 13] = [
     "tempfile::Builder",
     "PRIVATE.unsynced()",
     "PUBLIC.unsynced()",
+    "write_disposable(",
 ];
 
 const CLASSES: [&str; 5] = ["durable", "disposable", "volatile", "contents", "not a file"];

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use gantry_cgroup::{DevicePolicy, Group, Layout, Limits};
-use gantry_env::with_checksum;
+use gantry_env::{with_checksum, write_disposable};
 use gantry_model::ApiError;
 use gantry_model::spec::WritableLayer;
 use gantry_shim::plan::{
@@ -325,7 +325,7 @@ pub(crate) fn ensure_dir(path: &Path, mode: u32) -> Result<(), LaunchError> {
 fn write_record(bundle: &Path, name: &str, record: &impl Serialize) -> Result<(), LaunchError> {
     let path = bundle.join(name);
     let text = serde_json::to_vec(record).map_err(std::io::Error::from);
-    text.and_then(|text| fs::write(&path, with_checksum(&text)))
+    text.and_then(|text| write_disposable(&path, &with_checksum(&text)))
         .map_err(LaunchError::io("write", &path))
 }
 
@@ -381,6 +381,16 @@ fn create_cgroup(input: &LaunchInput<'_>, layout: &Layout, devices: DevicePolicy
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_restart_does_not_change_a_record_that_is_being_read() {
+        let bundle = tempfile::tempdir().expect("a temporary directory");
+        write_record(bundle.path(), PROCESS_FILE, &1).expect("it is writable");
+        let reader = fs::File::open(bundle.path().join(PROCESS_FILE)).expect("it exists");
+        write_record(bundle.path(), PROCESS_FILE, &2).expect("it is writable");
+        let content = std::io::read_to_string(reader).expect("it is readable");
+        assert_eq!(content.as_bytes(), with_checksum(b"1"));
+    }
 
     #[test]
     fn partially_created_shim_cgroup_is_completed() {

@@ -10,6 +10,7 @@ use gantry_model::{DurationMs, ReplicaId, Timestamp};
 
 use crate::builder::PlanBuilder;
 use crate::progress::{SlotProgress, is_old_and_alive, progress};
+use crate::slot::is_terminating;
 
 /// Returns this rollout's replicas that failed within the monitor period and have not been counted yet.
 pub(crate) fn new_failures(builder: &PlanBuilder<'_>, rollout: &Rollout, monitor: DurationMs) -> Vec<ReplicaId> {
@@ -127,22 +128,35 @@ fn blocking_replica(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout) ->
         return Some((new.id, new.created_at.max(reachable_since(builder, new))));
     }
     let leaving = |replica: &&&Replica| {
-        let is_terminating = replica.desired > Desired::Run;
-        is_terminating
+        replica.desired > Desired::Run
             && (is_old_and_alive(builder, replica, rollout.to)
                 || replicas.last().is_some_and(|last| last.id == replica.id))
     };
     let old = replicas.iter().filter(open).find(leaving)?;
-    let stop_requested_at = old
-        .desired_since
-        .get()
-        .unwrap_or(old.created_at)
-        .max(reachable_since(builder, old));
-    let spec = &*builder.effective_spec(old);
-    let drained_at = stop_requested_at.after(old.drain_timeout(&spec.template));
-    let grace = spec.shutdown_time();
-    let grace = grace.max(builder.service.metadata.stop_timeout.unwrap_or_default());
-    Some((old.id, drained_at.after(grace)))
+    Some((old.id, exit_due(builder, last_to_stop(builder, old, replicas))))
+}
+
+/// Returns the replica of `slot` whose stop is timed. A `replica` that has ended or is unreachable stands for its empty slot, so the slot's
+/// latest stop counts: it may be a successor that was withdrawn long ago, while an older one has served until now.
+fn last_to_stop<'a>(builder: &PlanBuilder<'_>, replica: &'a Replica, slot: &[&'a Replica]) -> &'a Replica {
+    if is_terminating(builder, replica) {
+        return replica;
+    }
+    let stopped = slot.iter().copied().filter(|other| other.desired > Desired::Run);
+    stopped.max_by_key(|other| stop_requested_at(other)).unwrap_or(replica)
+}
+
+fn stop_requested_at(replica: &Replica) -> Timestamp {
+    replica.desired_since.get().unwrap_or(replica.created_at)
+}
+
+/// Returns when a replica that must stop has used up its drain timeout and its grace period.
+fn exit_due(builder: &PlanBuilder<'_>, replica: &Replica) -> Timestamp {
+    let since = stop_requested_at(replica).max(reachable_since(builder, replica));
+    let spec = &*builder.effective_spec(replica);
+    let drained_at = since.after(replica.drain_timeout(&spec.template));
+    let stop_timeout = builder.service.metadata.stop_timeout.unwrap_or_default();
+    drained_at.after(spec.shutdown_time().max(stop_timeout))
 }
 
 /// Returns when the status of the replica's node last changed. A node that reconnects gets a new deadline.

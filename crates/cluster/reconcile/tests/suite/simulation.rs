@@ -29,6 +29,12 @@ fn after_faults_every_service_converges() {
     }
 }
 
+/// The newest replica of the last slot ended before the update, which reaches that slot later than its progress deadline.
+#[test]
+fn a_replica_that_ended_long_ago_does_not_fail_an_update() {
+    run(440);
+}
+
 /// Returns a cluster whose agents fail at random. With an odd seed, its users create Kubernetes objects instead of services.
 pub fn chaotic(seed: u64) -> World {
     let mut world = World::new(seed);

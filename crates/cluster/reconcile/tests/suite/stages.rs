@@ -1,6 +1,6 @@
 //! Staged rollouts, progress deadlines, and pausing and resuming.
 
-use gantry_model::object::{NodeStatus, Rollout, RolloutState, StopCause, StopReason};
+use gantry_model::object::{Availability, NodeStatus, Rollout, RolloutState, StopCause, StopReason};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{CanaryStep, FailureAction, RolloutStrategy, UpdateConfig, UpdateOrder};
 use gantry_model::{DurationMs, ServiceId};
@@ -347,6 +347,35 @@ fn stalled_rollout_pauses_after_progress_deadline() {
             rollout.message
         );
         assert!(world.plan(id).wake_at.is_none());
+    }
+}
+
+#[test]
+fn a_withdrawn_successor_on_a_down_node_does_not_fail_a_later_update() {
+    for index in 0..2 {
+        let (mut world, _) = World::with_nodes(3);
+        let mut spec = replicated(2);
+        let update = UpdateConfig {
+            delay: DurationMs::secs(120),
+            ..slow(FailureAction::Pause, UpdateOrder::StopFirst)
+        };
+        spec.update = update.into();
+        let id = world.apply_spec("web", spec.clone());
+        world.rounds(6);
+        let drained = world.endpoints(id)[index].node.expect("it is placed");
+        world.edit_node(drained, |node| node.availability = Availability::Drain);
+        world.rounds(1);
+        let successor = world.state.replicas_of(id).find(|replica| !replica.is_endpoint());
+        let lost = successor.and_then(|replica| replica.node).expect("it is placed");
+        world.edit_node(drained, |node| node.availability = Availability::Active);
+        world.edit_node(lost, |node| node.status = NodeStatus::Down);
+        world.rounds(10);
+
+        spec.restart_generation += 1;
+        world.apply_spec("web", spec);
+        world.rounds(200);
+        let state = world.rollout(id).state;
+        assert_eq!(state, RolloutState::Completed, "{:#?}", world.describe());
     }
 }
 

@@ -97,7 +97,7 @@ impl Lifecycle<'_> {
                 "the provider has {} than are shown; let the lost ones join again or delete them, to see the others",
                 plural(omitted, "more lost machine")
             );
-            self.round.report.pools.insert(self.pool.name.clone(), message);
+            self.round.report.add_obstacle(&self.pool.name, &message);
         }
     }
 

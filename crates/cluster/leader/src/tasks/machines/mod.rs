@@ -121,7 +121,9 @@ impl Scaler {
                 false => self.add(inputs, &missing, "for the minimum of the pool", &mut round),
             }
         }
-        round.report.pools.extend(growth.mismatches);
+        for (pool, mismatch) in &growth.mismatches {
+            round.report.add_obstacle(pool, mismatch);
+        }
         round.report.services = growth.services;
         round
     }
@@ -166,7 +168,7 @@ impl Scaler {
                 let message = "the provider's list fails, so the pool does not change; see `gantry node machines`";
                 let event = NewEvent::new(pool.reference(), EventKind::Warning, message);
                 round.transaction.ops.extend(record_once(state, event));
-                round.report.pools.insert(pool.name.clone(), error);
+                round.report.add_obstacle(&pool.name, &error);
                 None
             }
         }
@@ -225,7 +227,7 @@ fn offer<'a>(state: &State, pool: &'a Pool, has_list: bool, now: Timestamp, repo
             "adds one machine at a time, {delay} after a failure; machine {} {failure}",
             last.name
         );
-        report.pools.insert(pool.name.clone(), error);
+        report.add_obstacle(&pool.name, &error);
         let may_try = coming == 0 && now.since(last.since) >= delay;
         (
             usize::from(may_try),

@@ -55,6 +55,17 @@ pub struct Report {
     pub services: BTreeMap<ServiceId, BTreeSet<String>>,
 }
 
+impl Report {
+    /// Adds a reason why a pool cannot grow. It may have several at once.
+    pub(super) fn add_obstacle(&mut self, pool: &Name, reason: &str) {
+        let reasons = self.pools.entry(pool.clone()).or_default();
+        if !reasons.is_empty() {
+            reasons.push_str("; also, ");
+        }
+        reasons.push_str(reason);
+    }
+}
+
 /// A reply, and how recent it is.
 #[derive(Debug)]
 pub(super) struct Answer {
@@ -106,5 +117,19 @@ impl Listing {
     /// Returns whether the list has started after the last change of the machine.
     pub(super) fn is_newer_than(&self, state: &State, machine: &Machine) -> bool {
         self.revision >= state.modified(&Key::Machine(machine.id))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_obstacle_of_a_pool_does_not_hide_another() {
+        let pool: Name = "lab".parse().expect("a name");
+        let mut report = Report::default();
+        report.add_obstacle(&pool, "a machine has failed");
+        report.add_obstacle(&pool, "machines are lost");
+        assert_eq!(report.pools[&pool], "a machine has failed; also, machines are lost");
     }
 }

@@ -199,12 +199,18 @@ mod tests {
         }))
     }
 
-    /// Writes a service whose rule names another frontend, and may have a password.
-    fn service(frontend: u64, has_password: bool) -> Op {
-        let rule = json!({
+    /// Writes a service whose rule names another frontend, and has no credential or one of three kinds.
+    fn service(frontend: u64, credential: u64) -> Op {
+        let mut rule = json!({
             "host": "h0.test", "path": "/", "backends": [{ "target": { "frontend": format!("o{frontend}"), "port": 80 } }],
-            "protections": { "basic": { "users": Vec::from_iter(has_password.then_some("ann:hunter2")) } },
         });
+        let token = json!([{ "name": "token", "value": "hunter2" }]);
+        match credential {
+            0 => rule["protections"] = json!({ "basic": { "users": ["ann:hunter2"] } }),
+            1 => rule["conditions"] = json!({ "headers": token }),
+            2 => rule["conditions"] = json!({ "query": token }),
+            _ => {}
+        }
         let template = json!({ "containers": [{ "name": "main", "spec": { "image": "i" } }] });
         let service = json!({
             "id": ServiceId(1), "namespace": "shop", "name": "web", "revision": 1, "created_at": 1, "updated_at": 1,
@@ -233,7 +239,7 @@ mod tests {
                 let alias = (choose(3) == 0).then(|| format!("o{}.shop.svc.cluster.local", choose(3)));
                 parse(json!({ "frontend": { "selector": {}, "networks": [], "external_name": alias } }))
             }
-            5 if choose(2) == 0 => return service(choose(3), choose(2) == 0),
+            5 if choose(2) == 0 => return service(choose(3), choose(5)),
             5 => {
                 let listener =
                     json!({ "name": "https", "port": 443, "protocol": "https", "host": "*", "certificates": [tls] });

@@ -107,11 +107,13 @@ pub fn key_of(claimant: Claimant<'_>) -> Option<AssignmentKey> {
     }
 }
 
-/// Returns whether a rule has password hashes, or values for the headers of a request.
+/// Returns whether a rule has password hashes, or values that the headers or the query of a request get or must have.
 fn may_have_credentials(rule: &IngressRule) -> bool {
     let of_backends = rule.backends.iter().map(|backend| &*backend.request_headers);
     let mut changes = of_backends.chain([&rule.filters.request_headers]);
     rule.protections.basic.iter().any(|basic| !basic.users.is_empty())
+        || !rule.conditions.headers.is_empty()
+        || !rule.conditions.query.is_empty()
         || !rule.filters.computed_headers.is_empty()
         || rule.filters.respond.is_some()
         || changes.any(|changes| !changes.set.is_empty() || !changes.add.is_empty())

@@ -23,6 +23,8 @@ const IDLE_SECONDS_DEFAULT: u64 = 65;
 const REPLICAS_PER_SERVICE: u64 = 10;
 /// The idle period must begin within this time after all replicas run again.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(150);
+/// The rate limit of aggressive rebalancing, which may move each replica once.
+const MOVE_INTERVAL: Duration = Duration::from_secs(1);
 const START_TIMEOUT: Duration = Duration::from_secs(600);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 const BUSY_LOOPS_PER_CPU: usize = 4;
@@ -121,11 +123,16 @@ fn an_idle_cluster_changes_nothing_also_after_faults() {
     cluster.start_server(&leader);
     observer.assert_settles("a killed agent and a killed leader");
 
+    // Replicas return to the node afterwards, which would take up to 20 minutes at the default rate.
+    let _ = cluster.gantry(&["cluster", "update", "--rebalance", "aggressive"]).ok();
     cluster.lab.partition(NODE);
     cluster.until_nodes_ready(SHAPE.agents - 1);
     cluster.lab.heal_partition();
     cluster.until_nodes_ready(SHAPE.agents);
-    observer.assert_settles("a partition");
+    observer.assert_settles_within(SETTLE_TIMEOUT + MOVE_INTERVAL * observer.replicas as u32, "a partition");
+    let _ = cluster
+        .gantry(&["cluster", "update", "--rebalance", "conservative"])
+        .ok();
 
     let cpus = std::thread::available_parallelism().expect("the number of CPUs is known");
     let busy_loop = |_| {
@@ -248,6 +255,10 @@ impl<'a> Observer<'a> {
 
     /// Waits for an idle period in which nothing changes.
     fn assert_settles(&self, after: &str) {
+        self.assert_settles_within(SETTLE_TIMEOUT, after);
+    }
+
+    fn assert_settles_within(&self, timeout: Duration, after: &str) {
         self.until_running();
         let total = Stopwatch::start();
         let mut unchanged = Stopwatch::start();
@@ -258,7 +269,7 @@ impl<'a> Observer<'a> {
             let current = self.changes();
             if current != last {
                 assert!(
-                    total.elapsed() < SETTLE_TIMEOUT,
+                    total.elapsed() < timeout,
                     "still changing after {after}: from {last:?} to {current:?}"
                 );
                 last = current;

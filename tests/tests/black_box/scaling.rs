@@ -452,7 +452,6 @@ fn an_upload_in_a_replaced_ingress_outlasts_two_exclusions_of_its_node() {
 /// A sleeping service on `h3` that admits only ingress nodes, and whose rule has a credential.
 const RESTRICTED_WEB: &str = "  web:
     <<: *site
-    ports: ['8080:PORT']
     deploy: { update_config: { monitor: 1s }, placement: { constraints: [node.hostname == h3] } }
     x-gantry:
       ingress: { host: web.test, port: PORT, body_buffer: true, request_headers: { set: { X-Key: key-for-PORT } } }

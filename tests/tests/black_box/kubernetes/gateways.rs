@@ -3,7 +3,6 @@
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, Stdio};
-use std::time::Duration;
 
 use gantry_tests::{ClusterSpec, Kubernetes, Lab, Stream, under_load, until};
 use serde_json::{Value, json};
@@ -335,10 +334,8 @@ fn excluding_the_holder_of_a_floating_address_drops_no_request() {
         // This node forwards to the ingress nodes, and is the last to learn of the change.
         cluster.process("agent", "h4").signal("STOP");
         exclude(holder);
-        // A fixed delay, because the excluded node listens for only 10 seconds.
-        std::thread::sleep(Duration::from_secs(2));
-        cluster.process("agent", "h4").signal("CONT");
         until_holder(cluster, &[successor]);
+        cluster.process("agent", "h4").signal("CONT");
         until_not_listening(cluster, holder);
     };
     let load = Path::new(env!("CARGO_BIN_EXE_load"));

@@ -1,7 +1,7 @@
 //! PostgreSQL under `pgbench` is drained repeatedly, with a fault at a random step of each move, and survives random sequences of
 //! operator commands and restores of the cluster.
 //!
-//! The killed processes keep their page cache; [`crate::power`] covers the loss of unflushed data.
+//! The processes that are killed during a drain keep their page cache; [`crate::power`] covers the loss of unflushed data there.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,12 +9,16 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use gantry_tests::{Cluster, ClusterSpec, Stopwatch, postgres_installation, postgres_rootfs, until, within};
+use gantry_tests::{
+    Cluster, ClusterSpec, FileSystem, Stopwatch, postgres_installation, postgres_rootfs, until, within,
+};
 
-use super::recovery::{back_up, restore, run, switch_off, until_done};
+use super::recovery::{back_up, restore, run, until_done};
 use super::{SHAPE, volumes_dir};
 
 const CLIENT: &str = "h1";
+
+const SHORT_LEASE: ClusterSpec = ClusterSpec { lease_s: 5, ..SHAPE };
 
 /// A move that a fault has aborted is started again only after a delay.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(300);
@@ -50,8 +54,7 @@ struct Bank {
 }
 
 impl Bank {
-    fn start(installation: PathBuf) -> Self {
-        let cluster = Cluster::start(ClusterSpec { lease_s: 5, ..SHAPE });
+    fn start(cluster: Cluster, installation: PathBuf) -> Self {
         let tar = postgres_rootfs(cluster.dir(), &installation);
         let _ = cluster
             .gantry(&["image", "import", &tar.to_string_lossy(), "postgres:v1"])
@@ -208,16 +211,22 @@ impl Bank {
             _ => {
                 // The database's node is off during some restores, or the other one.
                 let off = [None, Some(home), Some(other)][operation - 3];
-                off.inspect(|host| switch_off(cluster, host));
-                let backup = random(backups);
-                println!("restoring backup {backup} of {backups}");
-                restore(cluster, &backup.to_string());
-                self.apply();
-                run(cluster, "cluster resume");
-                off.inspect(|host| cluster.start_agent(host));
-                cluster.until_nodes_ready(2);
+                self.restore(random(backups), off);
             }
         }
+    }
+
+    /// Restores a backup of the cluster, while the host `off` has no power. Killing its processes would not do: the service has no
+    /// restart policy, so it comes back after a reboot but not after a crash.
+    fn restore(&self, backup: usize, off: Option<&str>) {
+        let cluster = &self.cluster;
+        println!("restoring backup {backup}");
+        off.inspect(|host| cluster.lab.cut_power(&[host]));
+        restore(cluster, &backup.to_string());
+        self.apply();
+        run(cluster, "cluster resume");
+        off.inspect(|host| cluster.power_on(host));
+        cluster.until_nodes_ready(2);
     }
 }
 
@@ -231,7 +240,7 @@ fn postgres_loses_no_row_in_drains_with_faults() {
     let Some(installation) = postgres_installation() else {
         return eprintln!("SKIP: PostgreSQL is not installed");
     };
-    let bank = Bank::start(installation);
+    let bank = Bank::start(Cluster::start(SHORT_LEASE), installation);
     let mut hosts = ["h2", "h3"];
     if bank.cluster.host_of(&bank.cluster.until_ready("db", 1)[0]) != hosts[0] {
         hosts.reverse();
@@ -253,8 +262,11 @@ fn postgres_loses_no_row_in_deletions_moves_and_restores_of_any_age() {
     let Some(installation) = postgres_installation() else {
         return eprintln!("SKIP: PostgreSQL is not installed");
     };
-    let bank = Bank::start(installation);
-    for backups in 1..=12 {
+    let bank = Bank::start(Cluster::start_on_disks(SHORT_LEASE, FileSystem::Ext4), installation);
+    // Few random sequences restore a backup that knows the replica whose node is off.
+    back_up(&bank.cluster, "0");
+    bank.restore(0, Some(bank.hosts()[0]));
+    for backups in 2..=12 {
         back_up(&bank.cluster, &(backups - 1).to_string());
         bank.operate(backups);
         bank.hosts();

@@ -25,7 +25,7 @@ pub(super) fn run(cluster: &Cluster, command: &str) -> String {
 }
 
 /// Kills the agent and the containers of a host.
-pub(super) fn switch_off(cluster: &Cluster, host: &str) {
+fn switch_off(cluster: &Cluster, host: &str) {
     cluster.process("agent", host).kill();
     for pid in cluster.containers(host).values() {
         let _ = cluster.lab.exec(host, &["kill", "-KILL", &pid.to_string()]);

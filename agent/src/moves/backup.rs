@@ -8,12 +8,13 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
 use gantry_proto::api::BackupObstacle;
 use gantry_proto::internal::{BackUpVolumeReply, BackUpVolumeRequest, VolumeRepository};
 use gantry_rpc::task;
-use gantry_volume_backup::{Error, Freeze, Keep, Snapshot};
+use gantry_volume_backup::{Error, Freeze, INTERACTIVE_LOCK_WAIT, Keep, Snapshot, UNATTENDED_LOCK_WAIT};
 use gantry_volume_sync::Control;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
@@ -188,7 +189,12 @@ impl Moves {
         let snapshot = match recent {
             Some(snapshot) => snapshot,
             None => {
-                let save = self.save_snapshot(&repository, turn, (Arc::clone(&activity), data.clone()), keep_tag);
+                let lock_wait = match request.due_at_ms {
+                    Some(_) => UNATTENDED_LOCK_WAIT,
+                    None => INTERACTIVE_LOCK_WAIT,
+                };
+                let volume = (Arc::clone(&activity), data.clone());
+                let save = self.save_snapshot(&repository, turn, volume, keep_tag, lock_wait);
                 self.between_hooks(name, request, save, &mut reply.warnings).await?
             }
         };
@@ -274,6 +280,7 @@ impl Moves {
         turn: &Turn,
         (activity, data): (Arc<Activity>, VolumeData),
         keep_tag: String,
+        lock_wait: Duration,
     ) -> Result<Snapshot, ApiError> {
         let name = turn.volume.as_str();
         let writers = Writers {
@@ -286,7 +293,9 @@ impl Moves {
         };
         let repository = Arc::clone(repository);
         let series = name.to_string();
-        let work = in_repository(name, move || writers.back_up(&repository, &series, &data, keep_tag));
+        let work = in_repository(name, move || {
+            writers.back_up(&repository, &series, &data, keep_tag, lock_wait)
+        });
         let saved = with_flag(&turn.cancel, &activity.is_cancelled, work).await;
         saved.map_err(|error| match activity.is_cancelled.load(Ordering::SeqCst) {
             true => volume_error(ErrorCode::Conflict, name, DISTURBED),
@@ -423,6 +432,7 @@ impl Writers {
         name: &str,
         data: &VolumeData,
         keep_tag: String,
+        lock_wait: Duration,
     ) -> Result<Snapshot, RepositoryError> {
         let store = self.moves.store.clone();
         let activity = Arc::clone(&self.activity);
@@ -445,6 +455,7 @@ impl Writers {
             root: &root,
             scratch: &scratch,
             tags,
+            lock_wait,
         };
         let saved = repository.back_up(source, &mut self, &activity.is_cancelled);
         // A disk snapshot from during the backup has the first checkpoint, but lacks some of the data.

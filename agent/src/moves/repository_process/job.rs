@@ -70,10 +70,13 @@ fn open(opening: &Opening, agent: &Arc<Agent>) -> Result<Repository, RepositoryE
         dialer = dialer.isolated(namespace, isolation);
     }
     let location = opening.location.parse()?;
-    Ok(match opening.if_missing {
+    let repository = match opening.if_missing {
         IfMissing::Fail => Repository::open(&location, &opening.credentials, &dialer)?,
         IfMissing::Create => Repository::open_or_create(&location, &opening.credentials, &dialer)?,
-    })
+    };
+    // The calls may need no lock, but those of other nodes do. A repository that is read-only can still be used.
+    drop(repository.remove_abandoned_locks());
+    Ok(repository)
 }
 
 fn join_cgroup(opening: &Opening) -> io::Result<()> {
@@ -90,13 +93,19 @@ fn perform(call: Call, repository: &Repository, series: &str, agent: &Agent) -> 
         Call::List => list(repository, series)?,
         Call::Find { selector } => encode(&check_tags(repository.find(series, &selector)?)?),
         Call::History { lineage } => encode(&history(repository.snapshots(Some(series))?, lineage.as_ref())?),
-        Call::BackUp { root, scratch, tags } => {
+        Call::BackUp {
+            root,
+            scratch,
+            tags,
+            lock_wait,
+        } => {
             let root = open_directory(&root)?;
             let request = BackupRequest {
                 series,
                 root: root.as_fd(),
                 scratch: scratch.as_ref(),
                 tags: &tags,
+                lock_wait,
                 cancel,
             };
             encode(&repository.backup(&request, &mut Writers(agent))?)

@@ -11,7 +11,7 @@
 //!
 //! A backup opens the repository, and calls [`RepositoryProcess::history`] and [`RepositoryProcess::back_up`]. During the second call the
 //! process asks for a freeze, reads what has changed, asks for the thaw, and replies with the snapshot. If the kernel kills it instead, its
-//! socket is closed and the call fails. The repository then has no new snapshot, and a lock that becomes stale, as after a power cut.
+//! socket is closed and the call fails. The repository then has no new snapshot, and a lock that the node's next process deletes, as after a power cut.
 
 pub(crate) mod job;
 pub(crate) mod protocol;
@@ -22,6 +22,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use gantry_dialer::Dialer;
 use gantry_model::ErrorCode;
@@ -62,6 +63,8 @@ pub(super) struct BackupSource<'a> {
     /// A private directory on the same file system.
     pub(super) scratch: &'a Path,
     pub(super) tags: Vec<String>,
+    /// How long to wait while the repository is locked.
+    pub(super) lock_wait: Duration,
 }
 
 impl RepositoryProcess {
@@ -109,6 +112,7 @@ impl RepositoryProcess {
             root: source.root.into(),
             scratch: source.scratch.into(),
             tags: source.tags,
+            lock_wait: source.lock_wait,
         };
         let reply = self.call(&call, cancel, Some(&mut *writers));
         if reply.is_err() {

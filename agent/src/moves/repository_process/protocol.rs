@@ -5,6 +5,7 @@
 
 use std::ffi::OsString;
 use std::io;
+use std::time::Duration;
 
 use gantry_model::resource::Isolation;
 use gantry_model::volume_copy::Lineage;
@@ -64,6 +65,7 @@ pub(super) enum Call {
         root: OsString,
         scratch: OsString,
         tags: Vec<String>,
+        lock_wait: Duration,
     },
     Restore {
         snapshot: Snapshot,

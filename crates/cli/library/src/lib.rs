@@ -34,6 +34,7 @@ pub use commands::cluster::Command as ClusterCommand;
 pub use commands::container::run::EXIT_NOT_RUN;
 pub use commands::{Command, run, run_cluster};
 pub use failure::{Failure, Outcome, file_error};
+pub use terminal::stderr_is_tty;
 pub use value_error::ValueError;
 pub use values::userns;
 pub use workflows::provision::init::{SshArgs, init_over_ssh};

@@ -37,7 +37,7 @@ const CLONE_FREE_BYTES_MIN: u64 = 16 << 20;
 
 pub fn volume(store: &Store, request: &BackupRequest<'_>, writers: &mut dyn Freeze) -> Result<Snapshot> {
     snapshot::check_series(request.series)?;
-    Lock::shared(store, request.cancel)?.hold(|lock| {
+    Lock::shared(store, request.lock_wait, request.cancel)?.hold(|lock| {
         let parent = snapshot::list(store, Some(request.series))?.pop().map(|(_, file)| file);
         let sequence = snapshot::next_sequence(parent.as_ref());
         let mut backup = Backup::new(store, lock, request)?;
@@ -52,7 +52,7 @@ pub fn volume(store: &Store, request: &BackupRequest<'_>, writers: &mut dyn Free
     })
 }
 
-pub fn file(store: &Store, series: &str, name: &str, input: &mut dyn Read) -> Result<Snapshot> {
+pub fn file(store: &Store, series: &str, name: &str, input: &mut dyn Read, lock_wait: Duration) -> Result<Snapshot> {
     snapshot::check_series(series)?;
     if !is_file_name(name.as_bytes()) {
         return Err(Error::Invalid {
@@ -62,7 +62,7 @@ pub fn file(store: &Store, series: &str, name: &str, input: &mut dyn Read) -> Re
         });
     }
     let cancel = AtomicBool::new(false);
-    Lock::shared(store, &cancel)?.hold(|lock| {
+    Lock::shared(store, lock_wait, &cancel)?.hold(|lock| {
         let time = crate::now();
         let writer = Writer::new(store, lock);
         let mut content = Content::default();

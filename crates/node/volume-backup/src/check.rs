@@ -15,7 +15,7 @@ const SAMPLE_PERCENT: u64 = 2;
 const SAMPLE_BYTES_MIN: u64 = 64 << 20;
 
 pub fn run(store: &Store, series: &str, coverage: Coverage, cancel: &AtomicBool) -> Result<()> {
-    restore::while_reading(store, cancel, || {
+    restore::while_reading(store, crate::UNATTENDED_LOCK_WAIT, cancel, || {
         // A snapshot is written after its index files, so this order finds all of its blobs.
         let trees = snapshot::list(store, Some(series))?
             .into_iter()

@@ -36,7 +36,9 @@ pub enum Error {
     },
     #[error("the repository is damaged: {object}: {reason}; run 'restic check --read-data' on it")]
     Damaged { object: String, reason: String },
-    #[error("the repository is locked by {holder}; try again later, or run 'restic unlock' if that process has ended")]
+    #[error(
+        "the repository is locked by {holder}; try again later, or, if that process has ended, run 'restic unlock --remove-all' while no backup runs"
+    )]
     Locked { holder: String },
     #[error("the lock on the repository was removed or has expired; try again")]
     LockLost,

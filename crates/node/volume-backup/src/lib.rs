@@ -31,6 +31,7 @@ mod lock;
 mod metadata;
 mod node;
 mod pack;
+mod process;
 mod prune;
 mod reader;
 mod restore;
@@ -45,6 +46,7 @@ use std::io::{self, Read, Write};
 use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use gantry_dialer::Dialer;
 use gantry_env::{Env, System};
@@ -52,6 +54,7 @@ use serde::{Deserialize, Serialize};
 
 pub use error::{Error, Result};
 pub use location::{Credentials, Location};
+pub use lock::{INTERACTIVE_LOCK_WAIT, UNATTENDED_LOCK_WAIT};
 
 /// An open repository. It holds no lock between calls and can be shared between threads.
 pub struct Repository {
@@ -88,6 +91,8 @@ pub struct BackupRequest<'a> {
     pub scratch: &'a Path,
     /// Stored with the snapshot.
     pub tags: &'a [String],
+    /// How long to wait for an exclusive lock to be released.
+    pub lock_wait: Duration,
     /// Ends the backup with [`Error::Cancelled`] when set.
     pub cancel: &'a AtomicBool,
 }
@@ -178,20 +183,34 @@ impl Repository {
         &self.store.id
     }
 
-    /// Saves a crash-consistent snapshot of a volume. Waits up to 10 minutes for an exclusive lock to be released.
+    /// Deletes the locks that a crash or a power cut of this machine has left, which other machines must respect for 30 minutes.
     ///
     /// # Errors
-    /// Fails without a snapshot if an entry cannot be read, the freeze does not hold, or the lock is lost.
+    /// Fails if a lock cannot be read or deleted.
+    pub fn remove_abandoned_locks(&self) -> Result<()> {
+        lock::clean_up(&self.store)
+    }
+
+    /// Saves a crash-consistent snapshot of a volume.
+    ///
+    /// # Errors
+    /// Fails without a snapshot if an entry cannot be read, the freeze does not hold, or the lock is not acquired or is lost.
     pub fn backup(&self, request: &BackupRequest<'_>, writers: &mut dyn Freeze) -> Result<Snapshot> {
         backup::volume(&self.store, request, writers)
     }
 
-    /// Saves a snapshot that contains `content` as the file `/SERIES/NAME`.
+    /// Saves a snapshot that contains `content` as the file `/SERIES/NAME`. Waits up to `lock_wait` for an exclusive lock to be released.
     ///
     /// # Errors
     /// Fails without a snapshot if `content` or the repository fails.
-    pub fn backup_file(&self, series: &str, name: &str, mut content: impl Read) -> Result<Snapshot> {
-        backup::file(&self.store, series, name, &mut content)
+    pub fn backup_file(
+        &self,
+        series: &str,
+        name: &str,
+        mut content: impl Read,
+        lock_wait: Duration,
+    ) -> Result<Snapshot> {
+        backup::file(&self.store, series, name, &mut content, lock_wait)
     }
 
     /// Lists the snapshots of one series or of all, oldest first. Snapshots of other hosts than `gantry` are omitted.

@@ -1,6 +1,7 @@
 //! restic's lock files. A client writes its lock, then checks for conflicts, so of two clients at least one sees the other.
 //!
 //! **Invariant:** a holder considers its lock lost well before others consider it stale, which allows for clock skew.
+//! A lock is deleted earlier only by the machine of its holder, once that process has ended.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::backend::{Name, Section};
 use crate::id::Id;
+use crate::process::Process;
 use crate::store::{self, Store};
 use crate::{Error, Result};
 
@@ -21,8 +23,11 @@ const REFRESH_INTERVAL: Duration = Duration::from_mins(5);
 const LOST_AFTER: SignedDuration = SignedDuration::from_mins(22);
 const STALE_AFTER: SignedDuration = SignedDuration::from_mins(30);
 
-/// How long a shared lock waits for an exclusive one.
-const WAIT_MS_MAX: u64 = 10 * 60 * 1000;
+/// How long to wait for an exclusive lock while a user waits for the result. The error then explains the delay.
+pub const INTERACTIVE_LOCK_WAIT: Duration = Duration::from_secs(20);
+
+/// How long to wait for an exclusive lock otherwise.
+pub const UNATTENDED_LOCK_WAIT: Duration = Duration::from_mins(10);
 
 /// How often the locks are listed if some of them disappear before they are read.
 const LISTINGS_MAX: usize = 10;
@@ -32,9 +37,9 @@ const LISTINGS_MAX: usize = 10;
 struct LockFile {
     time: String,
     exclusive: bool,
-    hostname: String,
     username: String,
-    pid: i64,
+    #[serde(flatten)]
+    holder: Process,
 }
 
 /// A lock that this process holds. Dropping it deletes the file.
@@ -46,9 +51,9 @@ pub struct Lock<'a> {
 }
 
 impl<'a> Lock<'a> {
-    /// Acquires a lock that only excludes pruning.
-    pub fn shared(store: &'a Store, cancel: &AtomicBool) -> Result<Self> {
-        let deadline = System.monotonic().0 + WAIT_MS_MAX;
+    /// Acquires a lock that only excludes pruning, or fails with [`Error::Locked`] after `wait`.
+    pub fn shared(store: &'a Store, wait: Duration, cancel: &AtomicBool) -> Result<Self> {
+        let deadline = System.monotonic().0 + wait.as_millis() as u64;
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
         loop {
             check_cancel(cancel)?;
@@ -58,6 +63,15 @@ impl<'a> Lock<'a> {
             }
             std::thread::sleep(backoff.next_delay(&System));
         }
+    }
+
+    /// Writes a shared lock although another is exclusive. It keeps only later pruning out, so its holder must not write.
+    pub fn shared_despite_conflict(store: &'a Store) -> Result<Self> {
+        Ok(Self {
+            store,
+            exclusive: false,
+            current: Mutex::new(write(store, false)?),
+        })
     }
 
     /// Acquires the only lock, or fails with [`Error::Locked`] without waiting.
@@ -130,16 +144,39 @@ fn write(store: &Store, exclusive: bool) -> Result<(Id, Timestamp)> {
     let file = LockFile {
         time: time.to_string(),
         exclusive,
-        hostname: rustix::system::uname().nodename().to_string_lossy().into(),
         username: "gantry".into(),
-        pid: std::process::id().into(),
+        holder: Process::current(),
     };
     Ok((store.save(Section::Locks, &file)?, time))
 }
 
 /// Fails if another lock conflicts. Stale locks are deleted, which their holders notice and restic requires.
 fn check_conflicts(store: &Store, exclusive: bool, own: Option<Id>) -> Result<()> {
+    for (id, other, age) in remove_abandoned(store, own)? {
+        // A lock from a clock that was ahead would otherwise block until then.
+        if age.abs() > STALE_AFTER {
+            store.delete(Section::Locks, id)?;
+        } else if exclusive || other.exclusive {
+            let Process { pid, hostname, .. } = other.holder;
+            let minutes = (STALE_AFTER - age).as_mins() + 1;
+            let holder =
+                format!("process {pid} on {hostname:?}, whose lock expires within {minutes} min unless it is renewed");
+            return Err(Error::Locked { holder });
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the locks of processes that have ended on this machine.
+pub fn clean_up(store: &Store) -> Result<()> {
+    remove_abandoned(store, None).map(drop)
+}
+
+/// Deletes the locks of processes that have ended on this machine. Returns the others, apart from `own`, with their ages.
+fn remove_abandoned(store: &Store, own: Option<Id>) -> Result<Vec<(Id, LockFile, SignedDuration)>> {
+    let current = Process::current();
     'listing: for _ in 0..LISTINGS_MAX {
+        let mut remaining = Vec::new();
         for (id, bytes) in store
             .backend
             .list(Section::Locks)?
@@ -155,15 +192,14 @@ fn check_conflicts(store: &Store, exclusive: bool, own: Option<Id>) -> Result<()
                 Err(error) => return Err(error),
             };
             let time = store::parse_time(&other.time, Name::File(Section::Locks, id))?;
-            // A lock from a clock that was ahead would otherwise block until then.
-            if crate::now().duration_since(time).abs() > STALE_AFTER {
+            let age = crate::now().duration_since(time);
+            if other.holder.has_ended(&current, age.try_into().unwrap_or_default()) {
                 store.delete(Section::Locks, id)?;
-            } else if exclusive || other.exclusive {
-                let holder = format!("process {} on {:?} (lock written at {time})", other.pid, other.hostname);
-                return Err(Error::Locked { holder });
+            } else {
+                remaining.push((id, other, age));
             }
         }
-        return Ok(());
+        return Ok(remaining);
     }
     Err(Error::Locked {
         holder: "other processes".into(),
@@ -181,6 +217,8 @@ pub fn check_cancel(cancel: &AtomicBool) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::process::tests::exited;
+    use crate::restore::while_reading;
     use crate::store::tests::temporary;
 
     #[test]
@@ -197,8 +235,60 @@ mod tests {
                 },
             )
             .unwrap();
+        // A machine that only lists snapshots must not apply its own clock, which may be wrong.
+        clean_up(&store).unwrap();
+        assert_eq!(store.ids(Section::Locks).unwrap().len(), 1);
         drop(Lock::exclusive(&store).unwrap());
         assert_eq!(store.ids(Section::Locks).unwrap(), []);
+    }
+
+    fn save_exclusive(store: &Store, holder: Process) {
+        let file = LockFile {
+            time: crate::now().to_string(),
+            exclusive: true,
+            username: String::new(),
+            holder,
+        };
+        store.save(Section::Locks, &file).unwrap();
+    }
+
+    #[test]
+    fn the_lock_of_a_killed_process_is_deleted_and_that_of_another_machine_is_explained() {
+        let (_directory, store) = temporary();
+        let cancel = AtomicBool::new(false);
+        save_exclusive(&store, exited());
+        drop(Lock::shared(&store, Duration::ZERO, &cancel).unwrap());
+        assert_eq!(store.ids(Section::Locks).unwrap(), []);
+
+        let hostname = "elsewhere".into();
+        save_exclusive(&store, Process { hostname, ..exited() });
+        let refusal = Lock::shared(&store, Duration::ZERO, &cancel).err().unwrap().to_string();
+        assert!(
+            refusal.contains(r#"on "elsewhere", whose lock expires within 3"#),
+            "{refusal}"
+        );
+    }
+
+    #[test]
+    fn a_reader_that_passes_a_lock_keeps_later_pruning_out_and_reports_no_false_damage() {
+        let (_directory, store) = temporary();
+        let cancel = AtomicBool::new(false);
+        let missing = || Err::<(), _>(Error::damaged("pack", "the file is missing"));
+        let pruning = Lock::exclusive(&store).unwrap();
+        let result = while_reading(&store, Duration::ZERO, &cancel, || {
+            drop(pruning);
+            assert!(matches!(Lock::exclusive(&store), Err(Error::Locked { .. })));
+            missing()
+        });
+        assert!(matches!(result, Err(Error::Locked { .. })));
+
+        let result = while_reading(&store, Duration::ZERO, &cancel, || {
+            store.delete(Section::Locks, store.ids(Section::Locks)?[0])?;
+            missing()
+        });
+        assert!(matches!(result, Err(Error::LockLost)));
+        let result = while_reading(&store, Duration::ZERO, &cancel, missing);
+        assert!(matches!(result, Err(Error::Damaged { .. })));
     }
 
     #[test]

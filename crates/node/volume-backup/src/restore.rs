@@ -11,6 +11,7 @@ use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use gantry_sys::path::{Resolve, proc_path};
 use nix::fcntl::OFlag;
@@ -87,7 +88,7 @@ pub fn with_reader<T>(
     cancel: &AtomicBool,
     work: impl FnOnce(Reader<'_>, Node) -> Result<T>,
 ) -> Result<T> {
-    while_reading(store, cancel, || {
+    while_reading(store, crate::INTERACTIVE_LOCK_WAIT, cancel, || {
         let mut node = Node {
             subtree: Some(snapshot::load(store, snapshot)?.tree),
             ..Node::default()
@@ -102,12 +103,33 @@ pub fn with_reader<T>(
 }
 
 /// Runs `run` under a shared lock. A repository that is read-only or full is read without one: concurrent pruning can
-/// then fail the operation, but not falsify it.
-pub fn while_reading<T>(store: &Store, cancel: &AtomicBool, run: impl FnOnce() -> Result<T>) -> Result<T> {
-    match Lock::shared(store, cancel) {
-        Ok(lock) => lock.hold(|_| run()),
+/// then fail the operation, but not falsify it. An exclusive lock is passed after `wait`, because it may be that of the
+/// lost machine whose volume is being restored.
+pub fn while_reading<T>(
+    store: &Store,
+    wait: Duration,
+    cancel: &AtomicBool,
+    run: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    let (lock, conflict) = match Lock::shared(store, wait, cancel) {
+        Err(conflict @ Error::Locked { .. }) => (Lock::shared_despite_conflict(store), Some(conflict)),
+        lock => (lock, None),
+    };
+    let result = match lock {
+        Ok(lock) => lock.hold(|lock| {
+            let result = run();
+            if matches!(result, Err(Error::Damaged { .. })) {
+                lock.verify()?;
+            }
+            result
+        }),
         Err(Error::Denied { .. } | Error::Io { .. } | Error::Request { .. } | Error::Damaged { .. }) => run(),
         Err(error) => Err(error),
+    };
+    match (result, conflict) {
+        // A file that pruning has just replaced is no damage.
+        (Err(Error::Damaged { .. }), Some(conflict)) => Err(conflict),
+        (result, _) => result,
     }
 }
 

@@ -4,8 +4,10 @@
 //! `GANTRY_POWER_CUTS` sets the number of cuts, which four clusters share. `GANTRY_POWER_SEED` selects the activities, the hosts and the
 //! moments, as fractions of an activity's duration. It does not determine the timing of the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::fs;
+use std::path::Path;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
@@ -37,6 +39,8 @@ enum Activity {
     /// The database's volume moves to the other node.
     Move,
     Backup,
+    /// The volume's node holds the exclusive lock of the backup repository.
+    Prune,
     /// A server writes a Raft snapshot.
     Snapshot,
     /// The hosts start after a power cut.
@@ -44,12 +48,13 @@ enum Activity {
 }
 
 impl Activity {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::Start,
         Self::Pull,
         Self::Rollout,
         Self::Move,
         Self::Backup,
+        Self::Prune,
         Self::Snapshot,
         Self::Boot,
     ];
@@ -78,7 +83,7 @@ struct Campaign<'a> {
 
 #[test]
 fn a_sample_of_cuts_needs_no_operator() {
-    let activities = [Activity::Pull, Activity::Move, Activity::Snapshot];
+    let activities = [Activity::Pull, Activity::Move, Activity::Prune, Activity::Snapshot];
     run(1, FileSystem::Ext4, Random(seed()), &activities);
 }
 
@@ -145,6 +150,9 @@ fn run(servers: usize, file_system: FileSystem, mut random: Random, activities: 
         let round = Stopwatch::start();
         campaign.interrupt(&cut);
         campaign.check_recovery();
+        if matches!(activity, Activity::Backup | Activity::Prune) {
+            let _ = site.cluster.gantry(&["volume", "backup", VOLUME]).ok();
+        }
         println!("  done after {} ms", round.ms());
     }
     if activities.contains(&Activity::Backup) {
@@ -169,6 +177,7 @@ impl Campaign<'_> {
         let node = random.pick(&nodes);
         let hosts = match random.below(9) {
             0..3 => [servers, nodes].concat(),
+            _ if activity == Activity::Prune => vec![self.home.clone()],
             3..7 if activity != Activity::Snapshot => vec![node],
             _ => servers[..1].to_vec(),
         };
@@ -201,6 +210,13 @@ impl Campaign<'_> {
                     let id = snapshot["id"].as_str().expect("a snapshot has an ID").to_string();
                     assert!(self.site.snapshots().contains(&id), "snapshot {id} was acknowledged");
                 }
+            }
+            Activity::Prune => {
+                let backup = until("a backup is stopped while it prunes", || self.stop_backup_in_prune());
+                *self.interrupted.entry(cut.activity).or_default() += 1;
+                self.cut_power(cut);
+                let _ = terminate(backup);
+                self.power_on(cut);
             }
             Activity::Snapshot => {
                 let is_writing = self.stop_server_in_snapshot(&cut.hosts[0]);
@@ -310,6 +326,33 @@ impl Campaign<'_> {
         is_incomplete
     }
 
+    /// Starts a backup, and stops its process on the node when that holds its second lock, which is the exclusive one. Returns the
+    /// command, or an error if the lock was missed.
+    fn stop_backup_in_prune(&self) -> Result<Child, String> {
+        let cluster = &self.site.cluster;
+        let locks = cluster.dir().join("repository/locks");
+        let mut command = self.spawn(&format!("volume backup {VOLUME}"));
+        let mut seen = BTreeSet::new();
+        let mut process = None;
+        while is_running(&mut command) {
+            process = process.or_else(|| child_named(cluster.process("agent", &self.home), "gantry-backup"));
+            seen.extend(lock_files(&locks));
+            let Some(process) = process.filter(|_| seen.len() == 2) else {
+                std::thread::sleep(Duration::from_micros(100));
+                continue;
+            };
+            let _ = kill(process, Signal::SIGSTOP);
+            // The signal takes effect when the current system call returns.
+            std::thread::sleep(Duration::from_millis(100));
+            if !lock_files(&locks).is_empty() {
+                return Ok(command);
+            }
+            let _ = kill(process, Signal::SIGCONT);
+            break;
+        }
+        Err(format!("it ended with {:?}", output_of(command).ok()))
+    }
+
     fn cycle_power(&self, cut: &Cut) {
         self.cut_power(cut);
         self.power_on(cut);
@@ -337,6 +380,25 @@ impl Campaign<'_> {
         self.writers.assert_nothing_is_lost();
         site.until_doctor_passes();
     }
+}
+
+/// Returns the names of the complete files in a repository's directory of locks.
+fn lock_files(dir: &Path) -> Vec<OsString> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let names = entries.map(|entry| entry.file_name());
+    names.filter(|name| name.len() == 64).collect()
+}
+
+fn child_named(parent: Process, name: &str) -> Option<Pid> {
+    for thread in fs::read_dir(format!("/proc/{}/task", parent.0)).ok()?.flatten() {
+        let children = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
+        for child in children.split_whitespace() {
+            if fs::read_to_string(format!("/proc/{child}/comm")).is_ok_and(|own| own.trim() == name) {
+                return child.parse().ok().map(Pid::from_raw);
+            }
+        }
+    }
+    None
 }
 
 fn is_running(child: &mut Child) -> bool {

@@ -1,8 +1,9 @@
 //! Stores backups of the cluster in a restic repository, with the credentials in restic's environment variables.
 
+use gantry_cli_library::stderr_is_tty;
 use gantry_dialer::Dialer;
 use gantry_model::{ApiError, ErrorCode};
-use gantry_volume_backup::{Credentials, Error, Location, Repository};
+use gantry_volume_backup::{Credentials, Error, INTERACTIVE_LOCK_WAIT, Location, Repository, UNATTENDED_LOCK_WAIT};
 
 /// The snapshots have the path `/cluster`.
 const SERIES: &str = "gantry/cluster";
@@ -14,7 +15,13 @@ const FILE_NAME: &str = "cluster.backup";
 pub async fn save(location: &Location, file: Vec<u8>) -> Result<String, ApiError> {
     with_credentials(location, move |location, credentials| {
         let repository = Repository::open_or_create(location, credentials, &Dialer::unrestricted())?;
-        Ok(repository.backup_file(SERIES, FILE_NAME, file.as_slice())?.id)
+        let lock_wait = match stderr_is_tty() {
+            true => INTERACTIVE_LOCK_WAIT,
+            false => UNATTENDED_LOCK_WAIT,
+        };
+        Ok(repository
+            .backup_file(SERIES, FILE_NAME, file.as_slice(), lock_wait)?
+            .id)
     })
     .await
 }

@@ -6,7 +6,7 @@ use std::os::fd::AsFd;
 use std::sync::atomic::Ordering;
 
 use gantry_dialer::Dialer;
-use gantry_volume_backup::{Coverage, Credentials, Error, Location, Repository, Result};
+use gantry_volume_backup::{Coverage, Credentials, Error, INTERACTIVE_LOCK_WAIT, Location, Repository, Result};
 use nix::unistd::setfsuid;
 
 use crate::support::{Fixture, Hooks, NoWriters, SERIES, Top, credentials, shell};
@@ -36,7 +36,9 @@ pub fn create_concurrently(location: &Location) {
         for series in ["a", "b", "c"] {
             scope.spawn(move || {
                 let repository = Repository::open_or_create(location, &credentials(), &Dialer::unrestricted()).unwrap();
-                repository.backup_file(series, "file", series.as_bytes()).unwrap();
+                repository
+                    .backup_file(series, "file", series.as_bytes(), INTERACTIVE_LOCK_WAIT)
+                    .unwrap();
             });
         }
     });

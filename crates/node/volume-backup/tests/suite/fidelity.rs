@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 use gantry_dialer::Dialer;
-use gantry_volume_backup::{Error, Repository};
+use gantry_volume_backup::{Error, INTERACTIVE_LOCK_WAIT, Repository};
 
 use crate::support::{Fixture, SERIES, available, credentials, describe};
 
@@ -116,7 +116,9 @@ fn a_single_file_is_dumped() {
     let Some(fixture) = Fixture::new("tmpfs") else { return };
     let repository = &fixture.repository;
     let mut output = Vec::new();
-    let snapshot = repository.backup_file("cluster", "state", &b"content"[..]).unwrap();
+    let snapshot = repository
+        .backup_file("cluster", "state", &b"content"[..], INTERACTIVE_LOCK_WAIT)
+        .unwrap();
     repository.dump_file(&snapshot, &mut output).unwrap();
     assert_eq!(output, b"content");
     assert!(matches!(

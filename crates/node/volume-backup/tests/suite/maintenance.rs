@@ -4,7 +4,7 @@ use std::process::Stdio;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use gantry_volume_backup::{Error, Keep};
+use gantry_volume_backup::{Error, INTERACTIVE_LOCK_WAIT, Keep};
 
 use crate::support::{Fixture, Hooks, NoWriters, Process, SERIES, TAG, available};
 
@@ -67,7 +67,10 @@ fn a_backup_excludes_pruning_and_fails_without_its_lock() {
                 "{output:?}"
             );
         }
-        fixture.repository.backup_file("other", "file", &b""[..]).unwrap();
+        fixture
+            .repository
+            .backup_file("other", "file", &b""[..], INTERACTIVE_LOCK_WAIT)
+            .unwrap();
         Ok(())
     };
     let unlock = || {
@@ -100,4 +103,19 @@ fn a_backup_waits_for_an_exclusive_lock_of_restic() {
         std::io::Write::write_all(&mut { password }, b"new").unwrap();
         finished.recv().unwrap();
     });
+}
+
+#[test]
+fn a_lock_that_is_never_released_does_not_prevent_a_restore() {
+    let Some(fixture) = available("command -v restic").and_then(|()| Fixture::new("tmpfs")) else {
+        return;
+    };
+    fixture.shell("echo data >file");
+    let snapshot = fixture.backup();
+    fixture.top.shell("mkfifo password");
+    let mut command = fixture.restic_command("key passwd --new-password-file password");
+    let _restic = Process(command.stdout(Stdio::null()).spawn().unwrap());
+    let _password = std::fs::File::create(fixture.top.join("password")).unwrap();
+    assert_eq!(fixture.repository.forget(SERIES, TAG, &LAST).unwrap().freed_bytes, None);
+    fixture.assert_restores_volume(&snapshot);
 }

@@ -6,6 +6,7 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use gantry_dialer::Dialer;
 use gantry_volume_backup::{BackupRequest, Credentials, Freeze, Location, Repository, Result, Snapshot};
@@ -114,6 +115,7 @@ impl Fixture {
             root: root.as_fd(),
             scratch: &self.scratch,
             tags: &[TAG.into()],
+            lock_wait: Duration::from_mins(1),
             cancel: &self.cancel,
         };
         let result = self.repository.backup(&request, writers);

@@ -343,7 +343,12 @@ impl Campaign<'_> {
             };
             let _ = kill(process, Signal::SIGSTOP);
             // The signal takes effect when the current system call returns.
-            std::thread::sleep(Duration::from_millis(100));
+            until("the process has stopped or exited", || {
+                match fs::read_to_string(format!("/proc/{process}/status")) {
+                    Ok(status) if !status.contains("(stopped)") && !status.contains("(zombie)") => Err(status),
+                    _ => Ok(()),
+                }
+            });
             if !lock_files(&locks).is_empty() {
                 return Ok(command);
             }

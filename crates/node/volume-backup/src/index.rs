@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** blobs of missing packs are not in the index, so the next backup stores them again.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -177,6 +178,24 @@ pub fn read_file(store: &Store, id: Id) -> Result<Vec<PackEntry>> {
     let file =
         file.ok_or_else(|| Error::damaged(Name::File(Section::Index, id), "the file was deleted while in use"))?;
     Ok(file.packs.unwrap_or_default())
+}
+
+/// Writes the content of each index file under a new name, which no pending deletion can have. The next pruning removes the copies.
+pub fn duplicate_files(store: &Store) -> Result<()> {
+    // Copies of copies would double the index each time.
+    let mut copied = BTreeSet::new();
+    for file in store.ids(Section::Index)? {
+        let content = match store.read_plaintext(Section::Index, file) {
+            Ok(Some(content)) => content,
+            // No backup can rely on it.
+            Ok(None) | Err(Error::Damaged { .. }) => continue,
+            Err(error) => return Err(error),
+        };
+        if copied.insert(Id::of(&content)) {
+            store.write_plaintext(Section::Index, &content)?;
+        }
+    }
+    Ok(())
 }
 
 fn key(kind: BlobType, id: Id) -> table::Key {

@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** a holder considers its lock lost well before others consider it stale, which allows for clock skew.
 //! A lock is deleted earlier only by the machine of its holder, once that process has ended.
+//! [`break_lock`] protects the data if either judgement is wrong.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -16,7 +17,7 @@ use crate::backend::{Name, Section};
 use crate::id::Id;
 use crate::process::Process;
 use crate::store::{self, Store};
-use crate::{Error, Result};
+use crate::{Error, Result, index};
 
 /// restic's values.
 const REFRESH_INTERVAL: Duration = Duration::from_mins(5);
@@ -42,12 +43,13 @@ struct LockFile {
     holder: Process,
 }
 
-/// A lock that this process holds. Dropping it deletes the file.
+/// A lock that this process holds. Dropping it deletes the file, unless it is abandoned.
 pub struct Lock<'a> {
     store: &'a Store,
     exclusive: bool,
     /// The current file and its time.
     current: Mutex<(Id, Timestamp)>,
+    is_abandoned: AtomicBool,
 }
 
 impl<'a> Lock<'a> {
@@ -71,6 +73,7 @@ impl<'a> Lock<'a> {
             store,
             exclusive: false,
             current: Mutex::new(write(store, false)?),
+            is_abandoned: AtomicBool::new(false),
         })
     }
 
@@ -86,6 +89,7 @@ impl<'a> Lock<'a> {
             store,
             exclusive,
             current: Mutex::new((id, time)),
+            is_abandoned: AtomicBool::new(false),
         };
         check_conflicts(store, exclusive, Some(id))?;
         Ok(lock)
@@ -111,6 +115,11 @@ impl<'a> Lock<'a> {
         self.verify_file(*self.current())
     }
 
+    /// Leaves the file behind, as a crash would, so that the next client has to [break](break_lock) the lock.
+    pub fn abandon(&self) {
+        self.is_abandoned.store(true, Ordering::Relaxed);
+    }
+
     fn verify_file(&self, (id, time): (Id, Timestamp)) -> Result<()> {
         let exists = self.store.backend.read(Name::File(Section::Locks, id), None)?.is_some();
         (exists && crate::now().duration_since(time) < LOST_AFTER)
@@ -134,8 +143,10 @@ impl<'a> Lock<'a> {
 
 impl Drop for Lock<'_> {
     fn drop(&mut self) {
-        // A lock that cannot be deleted becomes stale.
-        let _ = self.store.delete(Section::Locks, self.current().0);
+        if !self.is_abandoned.load(Ordering::Relaxed) {
+            // A lock that cannot be deleted becomes stale.
+            let _ = self.store.delete(Section::Locks, self.current().0);
+        }
     }
 }
 
@@ -155,7 +166,7 @@ fn check_conflicts(store: &Store, exclusive: bool, own: Option<Id>) -> Result<()
     for (id, other, age) in remove_abandoned(store, own)? {
         // A lock from a clock that was ahead would otherwise block until then.
         if age.abs() > STALE_AFTER {
-            store.delete(Section::Locks, id)?;
+            break_lock(store, id, &other)?;
         } else if exclusive || other.exclusive {
             let Process { pid, hostname, .. } = other.holder;
             let minutes = (STALE_AFTER - age).as_mins() + 1;
@@ -194,7 +205,7 @@ fn remove_abandoned(store: &Store, own: Option<Id>) -> Result<Vec<(Id, LockFile,
             let time = store::parse_time(&other.time, Name::File(Section::Locks, id))?;
             let age = crate::now().duration_since(time);
             if other.holder.has_ended(&current, age.try_into().unwrap_or_default()) {
-                store.delete(Section::Locks, id)?;
+                break_lock(store, id, &other)?;
             } else {
                 remaining.push((id, other, age));
             }
@@ -204,6 +215,23 @@ fn remove_abandoned(store: &Store, own: Option<Id>) -> Result<Vec<(Id, LockFile,
     Err(Error::Locked {
         holder: "other processes".into(),
     })
+}
+
+/// Deletes the lock of another process.
+///
+/// Gantry's pruning verifies its lock before each deletion, so one more can follow: the request of a killed process may still be on its way, or
+/// the holder may be a running clone or have a wrong clock. A late deletion of a pack is harmless, because no index file lists it. That of
+/// an index file would take blobs from a backup that has read it, unless the file has a copy.
+fn break_lock(store: &Store, id: Id, lock: &LockFile) -> Result<()> {
+    if !lock.exclusive {
+        return store.delete(Section::Locks, id);
+    }
+    // The holder must stop before the index is copied, and backups must wait until afterwards. After a failure, the
+    // substitute stays, and is broken like the original.
+    let substitute = store.save(Section::Locks, lock)?;
+    store.delete(Section::Locks, id)?;
+    index::duplicate_files(store)?;
+    store.delete(Section::Locks, substitute)
 }
 
 pub fn check_cancel(cancel: &AtomicBool) -> Result<()> {
@@ -217,9 +245,10 @@ pub fn check_cancel(cancel: &AtomicBool) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::index::{BlobType, Index};
     use crate::process::tests::exited;
     use crate::restore::while_reading;
-    use crate::store::tests::temporary;
+    use crate::store::tests::{temporary, with_blob};
 
     #[test]
     fn a_stale_lock_is_deleted() {
@@ -267,6 +296,50 @@ mod tests {
             refusal.contains(r#"on "elsewhere", whose lock expires within 3"#),
             "{refusal}"
         );
+    }
+
+    #[test]
+    fn a_deletion_that_arrives_after_its_lock_was_broken_takes_no_blob_from_a_backup() {
+        let killed = (exited(), SignedDuration::ZERO);
+        let with_wrong_clock = (Process::current(), SignedDuration::from_hours(1));
+        for (holder, skew) in [killed, with_wrong_clock] {
+            let (directory, store, blob) = with_blob();
+            let old_file = store.ids(Section::Index).unwrap()[0];
+            let pruning = LockFile {
+                time: (crate::now() + skew).to_string(),
+                exclusive: true,
+                username: String::new(),
+                holder,
+            };
+            // Several processes may break the same lock, which must not double the index each time.
+            for _ in 0..3 {
+                store.save(Section::Locks, &pruning).unwrap();
+                drop(Lock::shared(&store, Duration::ZERO, &AtomicBool::new(false)).unwrap());
+            }
+            store.delete(Section::Index, old_file).unwrap();
+
+            let index = Index::load(&store, directory.path()).unwrap();
+            assert!(index.contains(BlobType::Data, blob).unwrap());
+            assert_eq!(index.files.len(), 3);
+            assert_eq!(store.ids(Section::Locks).unwrap(), []);
+        }
+    }
+
+    #[test]
+    fn the_holder_of_a_broken_lock_stops_and_backups_wait_until_the_index_is_copied() {
+        let (directory, store, _) = with_blob();
+        let pruning = Lock::exclusive(&store).unwrap();
+        let id = pruning.current().0;
+        let file: LockFile = store.load(Section::Locks, id).unwrap().unwrap();
+        let index = directory.path().join("index");
+        std::fs::remove_dir_all(&index).unwrap();
+        std::fs::write(&index, "not a directory").unwrap();
+
+        break_lock(&store, id, &file).unwrap_err();
+        assert!(matches!(pruning.verify(), Err(Error::LockLost)));
+        drop(pruning);
+        let backup = Lock::shared(&store, Duration::ZERO, &AtomicBool::new(false));
+        assert!(matches!(backup, Err(Error::Locked { .. })));
     }
 
     #[test]

@@ -15,6 +15,7 @@
 //!
 //! If a snapshot cannot be read or lacks a blob, nothing is deleted. If the lock is lost, nothing more is.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
 
 use crate::backend::{Name, Section};
@@ -90,16 +91,27 @@ fn delete_index_files(store: &Store, lock: &Lock<'_>, files: &[Id]) -> Result<()
     for file in files {
         // Without the lock, a backup may have begun to rely on what the old index lists.
         lock.verify()?;
-        store.delete(Section::Index, *file)?;
+        if let Err(error) = store.delete(Section::Index, *file) {
+            // A request that was not refused may still take effect.
+            if !matches!(error, Error::Denied { .. }) {
+                lock.abandon();
+            }
+            return Err(error);
+        }
     }
     Ok(())
 }
 
 /// Deletes the packs of the old index that the new one does not list, and returns their size in bytes.
 fn delete_packs(store: &Store, lock: &Lock<'_>, old_index: &Index, decisions: &[Decision]) -> Result<u64> {
+    // A process that tried to break the lock may have copied the old index files.
+    let mut indexed = BTreeSet::new();
+    for file in store.ids(Section::Index)? {
+        indexed.extend(index::read_file(store, file)?.iter().map(|pack| pack.id));
+    }
     let mut deleted_bytes = 0_u64;
     for (number, &(id, bytes)) in old_index.packs.iter().enumerate() {
-        if decisions[number] != Decision::Keep {
+        if decisions[number] != Decision::Keep && !indexed.contains(&id) {
             lock.verify()?;
             store.delete(Section::Packs, id)?;
             deleted_bytes = deleted_bytes.saturating_add(bytes);
@@ -178,4 +190,33 @@ fn sweep(
         queue.push(blob.kind, blob.id, reader.blob(blob.kind, blob.id)?)?;
     }
     Ok(Decision::Rewritten)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::tests::with_blob;
+
+    #[test]
+    fn a_pack_stays_while_a_copy_of_the_old_index_lists_it() {
+        let (directory, store, _) = with_blob();
+        let lock = Lock::exclusive(&store).unwrap();
+        let old = Index::load(&store, directory.path()).unwrap();
+        index::duplicate_files(&store).unwrap();
+        delete_index_files(&store, &lock, &old.files).unwrap();
+        assert_eq!(delete_packs(&store, &lock, &old, &[Decision::Unused]).unwrap(), 0);
+
+        assert!(prune(&store, &lock).unwrap() > 0);
+        assert_eq!(store.ids(Section::Packs).unwrap(), []);
+    }
+
+    #[test]
+    fn the_lock_stays_after_a_deletion_of_an_index_file_has_failed() {
+        let (directory, store, _) = with_blob();
+        let file = Id([1; 32]);
+        std::fs::create_dir(directory.path().join(Name::File(Section::Index, file).to_string())).unwrap();
+        let lock = Lock::exclusive(&store).unwrap();
+        lock.hold(|lock| delete_index_files(&store, lock, &[file])).unwrap_err();
+        assert_eq!(store.ids(Section::Locks).unwrap().len(), 1);
+    }
 }

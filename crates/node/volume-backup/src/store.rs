@@ -110,16 +110,25 @@ impl Store {
     /// Returns `None` if the file is missing.
     pub fn load<T: DeserializeOwned>(&self, section: Section, id: Id) -> Result<Option<T>> {
         let name = Name::File(section, id);
-        let Some(sealed) = self.backend.read(name, None)? else {
+        let Some(plaintext) = self.read_plaintext(section, id)? else {
             return Ok(None);
         };
-        let plaintext = (Id::of(&sealed) == id).then(|| self.key.open(sealed)).flatten();
-        let plaintext = plaintext.ok_or_else(|| Error::damaged(name, "the checksum does not match"))?;
         let Some(compressed) = plaintext.strip_prefix(&[COMPRESSED]) else {
             return from_json(&plaintext, name).map(Some);
         };
         let json = self.decompress(compressed, JSON_BYTES_MAX, |reason| Error::damaged(name, reason))?;
         from_json(&json, name).map(Some)
+    }
+
+    /// Decrypts a file without decompressing it. Returns `None` if it is missing.
+    pub fn read_plaintext(&self, section: Section, id: Id) -> Result<Option<Vec<u8>>> {
+        let name = Name::File(section, id);
+        let Some(sealed) = self.backend.read(name, None)? else {
+            return Ok(None);
+        };
+        let plaintext = (Id::of(&sealed) == id).then(|| self.key.open(sealed)).flatten();
+        let plaintext = plaintext.ok_or_else(|| Error::damaged(name, "the checksum does not match"))?;
+        Ok(Some(plaintext))
     }
 
     /// `damaged` makes the error if the data is at fault.
@@ -141,8 +150,13 @@ impl Store {
             plaintext = zstd::bulk::compress(&plaintext, 0).context("compress", "a repository file")?;
             plaintext.insert(0, COMPRESSED);
         }
+        self.write_plaintext(section, &plaintext)
+    }
+
+    /// Encrypts and writes a file. Its name is always new, because the nonce is random.
+    pub fn write_plaintext(&self, section: Section, plaintext: &[u8]) -> Result<Id> {
         let mut sealed = Vec::new();
-        self.key.seal(&plaintext, &mut sealed);
+        self.key.seal(plaintext, &mut sealed);
         let id = Id::of(&sealed);
         self.backend.write(Name::File(section, id), &sealed)?;
         Ok(id)
@@ -212,6 +226,9 @@ pub fn parse_time(text: &str, object: impl ToString) -> Result<Timestamp> {
 #[cfg(test)]
 pub mod tests {
     use super::*;
+    use crate::index::BlobType;
+    use crate::lock::Lock;
+    use crate::pack::Writer;
 
     /// Returns an empty store without key files.
     pub fn temporary() -> (tempfile::TempDir, Store) {
@@ -229,5 +246,19 @@ pub mod tests {
                 decompressor: ZstdDecompressor::default(),
             },
         )
+    }
+
+    /// Returns a repository with one blob, whose index is one file.
+    pub fn with_blob() -> (tempfile::TempDir, Store, Id) {
+        let (directory, store) = temporary();
+        let blob = Id::of(b"content");
+        let lock = Lock::exclusive(&store).unwrap();
+        let writer = Writer::new(&store, &lock);
+        writer
+            .run_here(None, |queue| queue.push(BlobType::Data, blob, b"content".to_vec()))
+            .unwrap();
+        writer.finish().unwrap();
+        drop(lock);
+        (directory, store, blob)
     }
 }

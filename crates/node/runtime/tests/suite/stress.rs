@@ -16,8 +16,10 @@ const STARTS_VARIABLE: &str = "GANTRY_TEST_STARTS";
 const RANDOM_VARIABLE: &str = "GANTRY_TEST_RANDOM";
 /// Number of concurrent containers.
 const LABS: u64 = 8;
-/// Maximum resident size of a shim, in KiB.
-const SHIM_RSS_KIB_MAX: u64 = 2048;
+/// Maximum anonymous memory of a shim, in KiB. It has about 290.
+const SHIM_ANONYMOUS_KIB_MAX: u64 = 512;
+/// Maximum size of the executable that all shims share, in KiB. It has about 2,050, of which the kernel maps a varying part.
+const SHIM_FILE_KIB_MAX: u64 = 2560;
 
 #[test]
 fn many_starts_leave_nothing_behind() {
@@ -234,11 +236,14 @@ fn shim_is_small_and_inherits_no_descriptors() {
     let status = fs::read_to_string(format!("/proc/{}/status", launched.shim_pid)).expect("status");
     let rss = status
         .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:"))
+        .find_map(|line| line.strip_prefix("RssAnon:"))
         .and_then(|line| line.split_whitespace().next());
     let rss: u64 = rss.and_then(|number| number.parse().ok()).expect("a size");
-    eprintln!("shim: {rss} KiB resident");
-    assert!(rss <= SHIM_RSS_KIB_MAX, "{rss} KiB");
+    let executable = fs::metadata(format!("/proc/{}/exe", launched.shim_pid)).expect("the executable");
+    let file_kib = executable.len() / 1024;
+    eprintln!("shim: {rss} KiB of anonymous memory, and a file of {file_kib} KiB");
+    assert!(rss <= SHIM_ANONYMOUS_KIB_MAX, "{rss} KiB");
+    assert!(file_kib <= SHIM_FILE_KIB_MAX, "{file_kib} KiB");
     assert!(status.contains("Threads:\t1\n"));
     // The shim's listener and the handle's connection.
     eventually("two sockets", || (sockets_of(launched.shim_pid) == 2).then_some(()));

@@ -18,7 +18,8 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use gantry_archive::{
-    Entry, Kind, Segment, TarWriter, WHITEOUT_OPAQUE, WHITEOUT_PREFIX, XATTR_OPAQUE, is_layer_xattr, xattr,
+    Entry, Kind, Segment, TarWriter, WHITEOUT_OPAQUE, WHITEOUT_PREFIX, XATTR_OPAQUE, is_layer_xattr, layer_seconds,
+    xattr,
 };
 use gantry_sys::path::{Resolve, proc_path};
 use nix::fcntl::OFlag;
@@ -209,7 +210,8 @@ impl<W: Write> TarWalker<W> {
         }
     }
 
-    /// Writes an entry for `/` only if its metadata differs from the default.
+    /// Writes no entry for `/`, which unpacking ignores. Only a layer that 0.1.0 has built can have other metadata than the default,
+    /// and its diff ID covers that.
     fn root_dir(&mut self) -> Result<()> {
         let stat = statat(&self.root, ".", AtFlags::empty()).map_err(|error| self.io_error("read", b"", error))?;
         let found = DirEntryInfo {
@@ -220,7 +222,9 @@ impl<W: Write> TarWalker<W> {
         let (xattrs, opaque) = self.attributes(b"", &found)?;
         let names = self.list(b"", &found)?;
         self.clamp_mtime(b"", &found)?;
-        if stat.st_mode & 0o7777 != ROOT_MODE || stat.st_uid != 0 || stat.st_gid != 0 || !xattrs.is_empty() {
+        let is_default =
+            stat.st_mode & 0o7777 == ROOT_MODE && stat.st_uid == 0 && stat.st_gid == 0 && xattrs.is_empty();
+        if self.mode == DiffMode::ReadOnly && !is_default {
             self.begin(b"./", Kind::Directory, b"", &found, &xattrs)?;
         }
         if opaque {
@@ -372,10 +376,15 @@ impl<W: Write> TarWalker<W> {
 
     fn entry<'a>(&self, path: &'a [u8], kind: Kind, found: &DirEntryInfo, xattrs: &'a Attributes) -> Entry<'a> {
         let mtime = found.stat.st_mtime;
+        let mtime = match self.mode {
+            // The unpacked layer must yield the same tar again.
+            DiffMode::Commit { epoch } => layer_seconds(epoch.map_or(mtime, |epoch| mtime.min(epoch))).unwrap_or(0),
+            DiffMode::ReadOnly => mtime,
+        };
         Entry {
             uid: found.stat.st_uid,
             gid: found.stat.st_gid,
-            mtime: self.epoch().map_or(mtime, |epoch| mtime.min(epoch)),
+            mtime,
             xattrs,
             ..Entry::plain(path, kind, found.stat.st_mode)
         }
@@ -414,6 +423,12 @@ impl<W: Write> TarWalker<W> {
         for name in xattr::names(|buffer| llistxattr(&place, buffer)).map_err(io_error)? {
             let name = name.into_bytes();
             if is_layer_xattr(&name) {
+                if name.contains(&b'=') && self.mode != DiffMode::ReadOnly {
+                    return Err(Self::unsupported(
+                        path,
+                        "a tar cannot hold an extended attribute with = in its name; remove it",
+                    ));
+                }
                 let value = found.attribute(&name).map_err(io_error)?;
                 attributes.push((name, value));
             } else if let Some(suffix) = overlay_name(&name) {

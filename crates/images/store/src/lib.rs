@@ -43,6 +43,7 @@ mod push_compression;
 mod rebase;
 mod receive;
 mod recent_deltas;
+mod repack;
 mod repair;
 mod save;
 mod similar;

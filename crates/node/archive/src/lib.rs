@@ -28,7 +28,7 @@ pub use copy::{CopyMode, FirstLinks, copy_tree};
 #[cfg(target_os = "linux")]
 pub use entry_at::{EntryAt, Metadata, ensure_directory};
 #[cfg(target_os = "linux")]
-pub use extract::attributes::{is_allowed_xattr, is_layer_xattr};
+pub use extract::attributes::{is_allowed_xattr, is_layer_xattr, layer_seconds};
 #[cfg(target_os = "linux")]
 pub use extract::implied::{has_pending_directories, inherit_directories};
 #[cfg(target_os = "linux")]

@@ -395,7 +395,7 @@ fn real_overlayfs_upper_dirs_become_layers() {
             },
         )
         .expect("committed");
-    assert!(!upper.exists(), "it is moved, not copied");
+    assert!(!upper.exists(), "committing deletes it");
     let image = world
         .store
         .write_image(

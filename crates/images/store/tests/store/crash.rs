@@ -129,7 +129,16 @@ fn full_while_building(store: &Store) {
         parent: None,
         epoch: None,
     };
-    let committed = store.commit_layer(&lease, &layer).expect("nothing is copied");
+    let error = store.commit_layer(&lease, &layer).expect_err("no room for a copy");
+    assert_eq!(error.to_api_error().code, ErrorCode::Exhausted, "{error}");
+    assert_eq!(names(&store_dir(store).join("layers")), [""; 0]);
+    let elsewhere = tempfile::tempdir().expect("create temp dir");
+    let moved = elsewhere.path().join("upper");
+    fs::create_dir(&moved).expect("create directory");
+    fs::copy(upper.join("a"), moved.join("a")).expect("copied");
+    drop(workspace);
+    let layer = gantry_image_store::UpperLayer { upper: &moved, ..layer };
+    let committed = store.commit_layer(&lease, &layer).expect("one copy fits");
     let error = store
         .layer_blob(&lease, committed.chain, gantry_image_store::LayerCompression::None)
         .expect_err("too large");

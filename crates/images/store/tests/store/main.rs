@@ -4,6 +4,7 @@
 mod attacks;
 mod building;
 mod collecting;
+mod committing;
 mod containerd;
 mod costs;
 mod crash;

@@ -37,10 +37,14 @@ pub(super) fn xattrs(member: &Member, is_allowed: fn(&[u8]) -> bool) -> Vec<(OsS
         .collect()
 }
 
-/// Returns the modification time of a layer's member. As in containerd, a time before 1970 or after 2262 becomes the epoch.
+/// Returns a time in seconds if the files of a layer can have it: from 1970 to 2262.
+#[must_use]
+pub fn layer_seconds(seconds: i64) -> Option<i64> {
+    (0..=LAYER_MTIME_SECONDS_MAX).contains(&seconds).then_some(seconds)
+}
+
+/// Returns the modification time of a layer's member. As in containerd, a time that a layer cannot have becomes the epoch.
 pub(super) fn layer_mtime(member: &Member) -> (i64, i64) {
-    match member.mtime {
-        (seconds @ 0..=LAYER_MTIME_SECONDS_MAX, nanoseconds) => (seconds, nanoseconds.into()),
-        _ => (0, 0),
-    }
+    let (seconds, nanoseconds) = member.mtime;
+    layer_seconds(seconds).map_or((0, 0), |seconds| (seconds, nanoseconds.into()))
 }

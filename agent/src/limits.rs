@@ -156,8 +156,6 @@ pub const fn blob_pass_timeout(bytes: u64) -> DurationMs {
     DurationMs(BLOB_TIMEOUT.0 + bytes / 5000)
 }
 
-/// The wait before the files of a new layer are hashed, which leaves the CPU to the start of its container.
-pub const LAYER_HASH_DELAY: DurationMs = DurationMs::secs(10);
 /// Maximum concurrent blob fetches per image.
 pub const FETCHES_MAX: usize = 3;
 /// Maximum rounds of asking an image's holders while all are at their transfer limit. With the pauses, this takes

@@ -12,7 +12,6 @@ mod transfers;
 pub(crate) mod uploads;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
@@ -34,7 +33,7 @@ use tokio::sync::{RwLock, RwLockWriteGuard, watch};
 
 use super::{Images, ReadyImage};
 use crate::host::blocking;
-use crate::limits::{LAYER_HASH_DELAY, LOCATE_TIMEOUT, TAG_CHECK_TIMEOUT};
+use crate::limits::{LOCATE_TIMEOUT, TAG_CHECK_TIMEOUT};
 use names::AcknowledgedNames;
 use peers::Peers;
 use pinned::PinnedImages;
@@ -59,9 +58,6 @@ pub(crate) struct NodeImages {
     peers: Peers,
     transfers: Transfers,
     fetches: Fetches,
-    is_hashing_scheduled: Arc<AtomicBool>,
-    /// Held while layers are hashed, so that the starts during a long pass do not each take a thread.
-    hashing_lock: Arc<tokio::sync::Mutex<()>>,
     inventory: watch::Sender<Arc<Vec<api::ImageInfo>>>,
     /// Held from listing the store until the inventory is updated, so that an older listing cannot overwrite a newer
     /// one.
@@ -86,8 +82,6 @@ impl NodeImages {
             facts: Arc::default(),
             transfers: Transfers::new(Arc::clone(&store), peers.clone()),
             fetches: Fetches::default(),
-            is_hashing_scheduled: Arc::default(),
-            hashing_lock: Arc::default(),
             store,
             peers,
             inventory: watch::Sender::default(),
@@ -360,26 +354,6 @@ impl NodeImages {
         self.store.previous_version(namespace, &reference)
     }
 
-    /// Has the files of new layers hashed soon, so that a verification notices changes to them.
-    fn schedule_hashing(&self) {
-        if self.is_hashing_scheduled.swap(true, Ordering::Relaxed) {
-            return;
-        }
-        let is_scheduled = Arc::clone(&self.is_hashing_scheduled);
-        let hashing_lock = Arc::clone(&self.hashing_lock);
-        let store = Arc::downgrade(&self.store);
-        gantry_rpc::task::spawn(async move {
-            tokio::time::sleep(LAYER_HASH_DELAY.to_std()).await;
-            let _guard = hashing_lock.lock().await;
-            is_scheduled.store(false, Ordering::Relaxed);
-            if let Some(store) = store.upgrade()
-                && let Err(error) = blocking(move || store.hash_new_layers()).await
-            {
-                tracing::debug!(%error, "failed to hash new layers; garbage collection tries again");
-            }
-        });
-    }
-
     /// Returns a blob that this node is receiving.
     pub(crate) fn incoming(&self, blob: Digest) -> Option<Arc<IncomingBlob>> {
         self.transfers.incoming(blob)
@@ -626,7 +600,6 @@ impl Images for NodeImages {
         if let Ok(parsed) = reference.parse() {
             self.store.record_use(digest, namespace, &parsed);
         }
-        self.schedule_hashing();
         Ok(ready)
     }
 

@@ -274,10 +274,13 @@ pub(crate) async fn run_maintenance(service: &NodeService, shutdown: &Cancellati
     }
 }
 
-/// Reports the damaged layers of the images that are in use. Never returns.
+/// Takes over the layers that 0.1.0 has left, and reports the damaged layers of the images that are in use. Never returns.
 pub(crate) async fn monitor_layers(service: &NodeService) {
-    const REMEDY: &str = "stop the containers and replicas that use the layer, and run `gantry image verify --repair`";
+    const REMEDY: &str =
+        "run `gantry image verify --repair`, and restart the containers and replicas that use the layer";
     loop {
+        let sealed = seal_layers(service).await;
+        faults::record("verify the layers that builds of 0.1.0 have left", &sealed);
         let checked = service.with_used_images(|store, used| {
             for (dir, finding) in store.damaged_layers(&used)? {
                 faults::record_damage(&dir, &format!("{} is damaged: {finding}", dir.display()), REMEDY);
@@ -286,13 +289,24 @@ pub(crate) async fn monitor_layers(service: &NodeService) {
         });
         let checked = checked.await;
         faults::record("check the layers of images", &checked);
-        let delay = if checked.is_ok() {
+        let delay = if sealed.is_ok() && checked.is_ok() {
             LAYER_CHECK_INTERVAL
         } else {
             GC_INTERVAL
         };
         tokio::time::sleep(delay.to_std()).await;
     }
+}
+
+/// Seals one layer at a time, and deletes its old directory before the next, so that the disk needs room for only one.
+async fn seal_layers(service: &NodeService) -> Result<(), ApiError> {
+    let mut outcome = Ok(());
+    for chain in service.images.store().unsealed_layers() {
+        let sealed = service.images.with_store(move |store| store.seal_layer(chain)).await;
+        let removed = engine::images::remove_retired_layers(service).await;
+        outcome = outcome.and(sealed.map_err(ApiError::from)).and(removed);
+    }
+    outcome
 }
 
 /// Returns whether the request came from root over the local socket.

@@ -2,9 +2,11 @@
 //! transfers, pruning, and corrupt or invalid input.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use gantry_env::{WriteOptions, read_checksummed, write_checksummed};
 use gantry_tests::{Cluster, ClusterSpec, CommandOutput, Lab, binary, until};
 use serde_json::{Value, json};
 
@@ -660,4 +662,85 @@ fn corruption_is_detected_and_repaired() {
         if again.code == 0 { Ok(()) } else { Err(again.err) }
     });
     assert_intact(cluster, NODE);
+}
+
+#[test]
+fn a_changed_byte_of_a_layer_is_found_and_repaired_under_a_running_container() {
+    let cluster = &start_with_app(1);
+    let _ = on_node(cluster, &["run", "-d", "--name", "box", "app:v1", "sleep", "1000"]);
+    // The status of its first process includes the start time.
+    let started = || {
+        on_node(cluster, &["exec", "box", "cat", "/proc/1/stat"])
+            .split(' ')
+            .nth(21)
+            .map(str::to_string)
+    };
+    let before = started();
+    let store = cluster.lab.dir(NODE).join("data/agent/images");
+    let layers = fs::read_dir(store.join("layers")).expect("the node has layers");
+    let made = layers
+        .flatten()
+        .map(|layer| layer.path().join("made"))
+        .find(|path| path.exists());
+    let made = made.expect("a layer has the file");
+    let open = || fs::File::options().write(true).open(&made).expect("the file opens");
+    let change = |file: &fs::File| {
+        let time = file
+            .metadata()
+            .and_then(|status| status.modified())
+            .expect("it has a time");
+        let changed = file.write_all_at(b"f", 0).and_then(|()| file.set_modified(time));
+        changed.expect("the file is writable");
+    };
+    let read_in_new_container = || on_node(cluster, &["run", "--rm", "app:v1", "cat", "/made"]);
+
+    change(&open());
+    assert_eq!(on_node(cluster, &["exec", "box", "cat", "/made"]), "fade\n");
+    for arguments in [&["image", "verify"][..], &["image", "verify", "--repair"]] {
+        let found = gantry(cluster, NODE, arguments);
+        assert!(
+            found.code == 1 && found.out.contains("differ from the layer's diff ID"),
+            "{found:?}"
+        );
+    }
+    assert_intact(cluster, NODE);
+    assert_eq!(on_node(cluster, &["exec", "box", "cat", "/made"]), "made\n");
+    assert_eq!(read_in_new_container(), "made\n");
+
+    // An agent that finds the records of 0.1.0 replaces the layer unasked, after which an old descriptor misses it.
+    let old = open();
+    change(&old);
+    cluster.process("agent", NODE).kill();
+    remove_seals(&store.join("records"));
+    cluster.start_agent(NODE);
+    until("the layer is restored", || {
+        let text = fs::read_to_string(&made).expect("the layer always exists");
+        if text == "made\n" { Ok(()) } else { Err(text) }
+    });
+    change(&old);
+    until("the agent responds", || {
+        let output = gantry(cluster, NODE, &["exec", "box", "cat", "/made"]);
+        if output.out == "made\n" {
+            Ok(())
+        } else {
+            Err(output.err)
+        }
+    });
+    assert_eq!(read_in_new_container(), "made\n");
+    assert_eq!(started(), before);
+}
+
+/// Removes the fields that 0.1.0 does not write from the records of layers.
+fn remove_seals(records: &Path) {
+    let paths = fs::read_dir(records)
+        .expect("the node has records")
+        .flatten()
+        .map(|entry| entry.path());
+    for path in paths.filter(|path| path.extension().is_some_and(|extension| extension == "json")) {
+        let bytes = read_checksummed(&path).expect("an intact record");
+        let mut record: serde_json::Map<String, Value> = serde_json::from_slice(&bytes).expect("a JSON object");
+        record.retain(|field, _| field != "is_sealed" && field != "tree_digest");
+        let text = Value::from(record).to_string();
+        write_checksummed(&path, text.as_bytes(), WriteOptions::PUBLIC).expect("the record is writable");
+    }
 }

@@ -2,6 +2,7 @@
 
 mod images;
 mod isolated;
+mod layers;
 mod native_api;
 mod plans;
 

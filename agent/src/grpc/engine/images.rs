@@ -449,15 +449,51 @@ pub(super) async fn disk_usage(service: &NodeService) -> Result<api::DiskUsageRe
 }
 
 pub(super) async fn verify(service: &NodeService, repair: bool) -> Result<api::VerifyImagesReply, ApiError> {
-    let findings = service
+    let mut findings = service
         .with_used_images(move |store, used| Ok(store.verify(&used, repair)?))
         .await?;
+    let completed = fetch_missing_blobs(service, &findings).await;
+    if !completed.is_empty() {
+        findings.retain(|finding| finding.layer().is_none_or(|chain| !completed.contains(&chain)));
+        let again = service.with_used_images(move |store, used| Ok(store.verify_layers(completed, &used, repair)?));
+        findings.extend(again.await?);
+    }
     if repair {
         service.images.refresh();
+        remove_retired_layers(service).await?;
     }
     Ok(api::VerifyImagesReply {
         items: findings.iter().map(encode_finding).collect(),
     })
+}
+
+/// Fetches the blobs of the layers in `findings` that came from deltas, without which they can be neither judged nor repaired. Returns the
+/// layers that are worth another check.
+async fn fetch_missing_blobs(service: &NodeService, findings: &[Finding]) -> Vec<Digest> {
+    let store = service.images.store();
+    let mut completed = BTreeSet::new();
+    for image in store.list() {
+        let mut layers = store.chain_of(image.digest);
+        layers
+            .retain(|chain| store.has_chain(*chain) && findings.iter().any(|finding| finding.layer() == Some(*chain)));
+        if layers.is_empty() || !store.lacks_blobs(image.digest) {
+            continue;
+        }
+        match service.images.complete(image.digest).await {
+            Ok(()) => completed.extend(layers),
+            Err(error) => {
+                tracing::warn!(%error, image = %image.digest, "failed to fetch the blobs of an image to verify its layers")
+            }
+        }
+    }
+    completed.into_iter().collect()
+}
+
+/// Deletes the former directories of layers. It lists the images in use again, because a container may have started on one meanwhile.
+pub(crate) async fn remove_retired_layers(service: &NodeService) -> Result<(), ApiError> {
+    service
+        .with_used_images(|store, used| Ok(store.remove_retired_layers(&used)?))
+        .await
 }
 
 fn encode_finding(finding: &Finding) -> api::ImageFinding {
@@ -466,7 +502,9 @@ fn encode_finding(finding: &Finding) -> api::ImageFinding {
         Finding::DamagedBlob { digest, .. } => (Problem::DamagedBlob, digest.to_string()),
         Finding::IncompleteImage { digest, .. } => (Problem::IncompleteImage, digest.to_string()),
         Finding::InconsistentImage { digest, .. } => (Problem::InconsistentImage, digest.to_string()),
-        Finding::DamagedLayer { chain, .. } => (Problem::DamagedLayer, chain.to_string()),
+        Finding::DamagedLayer { chain, .. }
+        | Finding::UnverifiedLayer { chain, .. }
+        | Finding::DamagedMount { chain } => (Problem::DamagedLayer, chain.to_string()),
         Finding::DanglingName { reference } => (Problem::DanglingName, reference.to_string()),
     };
     api::ImageFinding {

@@ -28,6 +28,7 @@ const PARTIAL: &str = "partial";
 const TMP: &str = "tmp";
 const LAYERS: &str = "layers";
 const RECORDS: &str = "records";
+const RETIRED: &str = "retired";
 const UPLOADS: &str = "uploads";
 const COPY_BUFFER_BYTES: usize = 128 << 10;
 
@@ -100,7 +101,7 @@ impl Blobs {
     pub(crate) fn open(dir: &Path) -> Result<Self> {
         let tmp = dir.join(TMP);
         gantry_sys::tree::remove_if_exists(&tmp).map_err(ImageError::io("clear", &tmp))?;
-        for name in [BLOBS, PARTIAL, TMP, LAYERS, RECORDS, UPLOADS] {
+        for name in [BLOBS, PARTIAL, TMP, LAYERS, RECORDS, RETIRED, UPLOADS] {
             create_dir(&dir.join(name))?;
         }
         Ok(Self {
@@ -119,6 +120,10 @@ impl Blobs {
 
     pub(crate) fn records_dir(&self) -> PathBuf {
         self.dir.join(RECORDS)
+    }
+
+    pub(crate) fn retired_dir(&self) -> PathBuf {
+        self.dir.join(RETIRED)
     }
 
     pub(crate) fn layer_path(&self, chain: Digest) -> PathBuf {

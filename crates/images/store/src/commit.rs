@@ -150,6 +150,7 @@ impl Store {
         gantry_sys::tree::remove_all(layer.upper).map_err(ImageError::io("remove", layer.upper))?;
         let chain = chain_id(layer.parent, tar.diff_id);
         lease.retain(GcNode::Layer(chain))?;
+        self.seal_before_use(chain)?;
         let _guard = self.layer_locks.lock(chain);
         if !self.blobs.has_layer(chain) {
             let record = LayerRecord {
@@ -159,7 +160,8 @@ impl Store {
                 blob: None,
                 built_locally: true,
                 is_assembled: false,
-                content: None,
+                is_sealed: true,
+                tree_digest: None,
             };
             self.blobs.install_layer(&copy, chain, &record, &self.boot_id)?;
         }
@@ -192,7 +194,7 @@ impl Store {
     /// complete. Like [`Store::has_chain`], but does not recheck every layer.
     #[must_use]
     pub fn has_layer_on(&self, top: Digest, parent: Option<Digest>) -> bool {
-        self.require_layer(top).is_ok_and(|record| record.parent == parent)
+        self.seal_before_use(top).is_ok() && self.require_layer(top).is_ok_and(|record| record.parent == parent)
     }
 
     /// Returns whether the layer with this chain ID and all its ancestors are unpacked.

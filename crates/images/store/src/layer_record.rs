@@ -8,18 +8,13 @@
 //! unsynced layers are simply dropped after a power loss.
 
 use std::fs;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use gantry_env::read_checksummed;
-use gantry_image_spec::{Descriptor, Hasher, digest_of};
+use gantry_env::{WriteOptions, read_checksummed, write_checksummed};
+use gantry_image_spec::{Descriptor, digest_of};
 use gantry_model::Digest;
-use gantry_sys::path::Resolve;
 use gantry_sys::tree::{Visit, file_type, walk};
 use nix::sys::stat::SFlag;
-use rustix::fs::{SeekFrom, seek};
-use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::blobs::Blobs;
@@ -28,8 +23,6 @@ use crate::error::{ImageError, Result};
 use crate::lease::replace;
 
 const UNSYNCED: &str = ".unsynced";
-/// Files are hashed in aligned blocks of this size. Changing it changes every [`content_digest`].
-const HASHED_BLOCK_BYTES: u64 = 32 << 10;
 
 /// Entry and byte counts of a layer directory, used to check its integrity.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,9 +51,13 @@ pub(crate) struct LayerRecord {
     /// The layer was assembled from a delta, so its blob need not be on this node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_assembled: bool,
-    /// The result of [`content_digest`]. It is added later, so that no start waits for it.
-    #[serde(default, rename = "content_digest", skip_serializing_if = "Option::is_none")]
-    pub(crate) content: Option<Digest>,
+    /// No container has had any of the layer's inodes open for writing. 0.1.0 ignores this field, and drops it when it writes a record.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_sealed: bool,
+    /// The `tree_digest` of a directory that had just been unpacked from the verified tar, never of the stored one. The first check adds it,
+    /// so that no start waits for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) tree_digest: Option<Digest>,
 }
 
 /// Computes the ID of a layer together with its ancestors (OCI image specification, "Layer ChainID").
@@ -135,46 +132,12 @@ impl Blobs {
     pub(crate) fn write_record(&self, chain: Digest, record: &LayerRecord) -> Result<()> {
         replace(&self.record_path(chain), &to_json(record))
     }
-}
 
-/// Hashes the paths in a layer directory, and the content of its regular files. The time follows the disk space of the layer, because
-/// neither holes nor further hard links are read.
-pub(crate) fn content_digest(directory: &Path) -> std::io::Result<Digest> {
-    let mut hasher = Hasher::default();
-    let mut buffer = vec![0; HASHED_BLOCK_BYTES as usize];
-    let mut linked = std::collections::BTreeSet::new();
-    walk(fs::File::open(directory)?, |entry| -> std::io::Result<()> {
-        hasher.update(entry.path.as_os_str().as_bytes());
-        hasher.update(&[0]);
-        let status = entry.status;
-        if file_type(status) == SFlag::S_IFREG && (status.st_nlink == 1 || linked.insert(status.st_ino)) {
-            let file = fs::File::from(Resolve::NoSymlinks.open_regular(entry.parent, Path::new(entry.name))?);
-            hash_file(&file, status.st_size.unsigned_abs(), &mut buffer, &mut hasher)?;
-        }
-        Ok(())
-    })?;
-    Ok(hasher.digest())
-}
-
-/// Hashes the size of a file, and its blocks with their offsets. Blocks of zeros are left out, whether or not they are stored as holes.
-fn hash_file(file: &fs::File, size: u64, buffer: &mut [u8], hasher: &mut Hasher) -> std::io::Result<()> {
-    hasher.update(&size.to_le_bytes());
-    let mut end = 0;
-    while end < size {
-        let data = match seek(file, SeekFrom::Data(end)) {
-            Err(Errno::NXIO) => break,
-            result => result?.min(size),
-        };
-        let start = data - data % HASHED_BLOCK_BYTES;
-        end = size.min(start + HASHED_BLOCK_BYTES);
-        let block = &mut buffer[..(end - start) as usize];
-        file.read_exact_at(block, start)?;
-        if block.iter().any(|byte| *byte != 0) {
-            hasher.update(&start.to_le_bytes());
-            hasher.update(block);
-        }
+    /// Durably replaces the record of a layer that may have been synced already.
+    pub(crate) fn update_record(&self, chain: Digest, record: &LayerRecord) -> Result<()> {
+        let path = self.record_path(chain);
+        write_checksummed(&path, &to_json(record), WriteOptions::PUBLIC).map_err(ImageError::io("write", &path))
     }
-    Ok(())
 }
 
 /// Counts the entries and bytes of a layer directory, for comparison with its record.
@@ -190,35 +153,4 @@ pub(crate) fn measure(directory: &Path) -> std::io::Result<LayerStats> {
         Ok(())
     })?;
     Ok(extent)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns the bytes that this thread has read (`proc_pid_io(5)`).
-    fn bytes_read() -> u64 {
-        let counters = fs::read_to_string("/proc/thread-self/io").unwrap();
-        counters.split_whitespace().nth(1).unwrap().parse().unwrap()
-    }
-
-    #[test]
-    fn hashing_reads_neither_holes_nor_further_links() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("file");
-        let file = fs::File::create(&path).unwrap();
-        file.set_len(16 << 20).unwrap();
-        file.write_all_at(&vec![1; 1 << 20], 8 << 20).unwrap();
-        for number in 0..8 {
-            fs::hard_link(&path, dir.path().join(number.to_string())).unwrap();
-        }
-        let before = bytes_read();
-        let digest = content_digest(dir.path()).unwrap();
-        assert!(bytes_read() - before < 6 << 20);
-
-        file.write_all_at(&[0], 100).unwrap();
-        assert_eq!(content_digest(dir.path()).unwrap(), digest);
-        file.write_all_at(&[1], 100).unwrap();
-        assert_ne!(content_digest(dir.path()).unwrap(), digest);
-    }
 }

@@ -21,7 +21,8 @@ use crate::blobs::{check_digest, create_layer_dir};
 use crate::catalog::Entry;
 use crate::error::{ImageError, Result};
 use crate::keyed_lock::KeyedGuard;
-use crate::layer_record::{LayerRecord, LayerStats, chain_ids, content_digest, measure};
+use crate::layer_files::tree_digest;
+use crate::layer_record::{LayerRecord, LayerStats, chain_ids, measure};
 use crate::limits::Limits;
 use crate::pipeline::with_decompressed;
 use crate::store::{Store, lookup};
@@ -50,7 +51,8 @@ impl LayerPlan {
             blob: Some(self.blob.clone()),
             built_locally: false,
             is_assembled: false,
-            content: None,
+            is_sealed: true,
+            tree_digest: None,
         }
     }
 }
@@ -95,6 +97,9 @@ impl StagedLayer<'_> {
         let similar = self.store.open_similar_layers(&self.layer);
         let (found, extent) = unpack_layer(plain, &self.tmp, &what, Limits::layer(self.layer.blob.size), similar)?;
         check_digest(&format!("{what} (decompressed)"), self.layer.diff_id, found)?;
+        // Without a blob, this is the only time at which the files are known to be those of the tar.
+        let digest = self.is_assembled.then(|| tree_digest(&self.tmp)).transpose();
+        let tree_digest = digest.map_err(ImageError::io("read", &self.tmp))?;
         let blobs = &self.store.blobs;
         let _guard = self
             .guard
@@ -105,6 +110,7 @@ impl StagedLayer<'_> {
         }
         let record = LayerRecord {
             is_assembled: self.is_assembled,
+            tree_digest,
             ..self.layer.record(extent)
         };
         blobs.install_layer(&self.tmp, self.layer.chain, &record, &self.store.boot_id)
@@ -146,6 +152,7 @@ impl Store {
     pub fn unpack_after(&self, digest: Digest, previous: Option<Digest>) -> Result<Vec<PathBuf>> {
         let (pinned, image, Entry { chain, layers, .. }) = self.pin_image(digest)?;
         self.touch(image);
+        chain.iter().try_for_each(|layer| self.seal_before_use(*layer))?;
         let parents = std::iter::once(None).chain(chain.iter().copied().map(Some));
         let mut sources = chain.iter().zip(parents).zip(&layers);
         if !sources.all(|((chain, parent), blob)| self.is_unpacked_from(*chain, parent, *blob)) {
@@ -245,12 +252,13 @@ impl Store {
     fn rebuild_record(&self, layer: &LayerPlan) -> Result<()> {
         let path = self.blobs.layer_path(layer.chain);
         let extent = measure(&path).map_err(ImageError::io("read", &path))?;
-        // The layer may have been synced, after which nothing else adds the digest.
         let record = LayerRecord {
-            content: Some(content_digest(&path).map_err(ImageError::io("read", &path))?),
+            is_sealed: false,
             ..layer.record(extent)
         };
-        self.blobs.write_record(layer.chain, &record)
+        self.blobs.write_record(layer.chain, &record)?;
+        self.unsealed().insert(layer.chain);
+        Ok(())
     }
 
     /// Stages a layer for extraction. Returns `None` if the layer exists, possibly because another thread has just

@@ -17,8 +17,10 @@ impl Store {
     pub(crate) fn lower_dirs(&self, chain: impl IntoIterator<Item = Digest>) -> Result<Vec<PathBuf>> {
         let mut lower: Vec<PathBuf> = Vec::new();
         for layer in chain {
+            self.seal_before_use(layer)?;
             let path = self.blobs.layer_path(layer);
-            let stamp = format!("{layer} {}", self.boot_id);
+            // The stamp differs from that of 0.1.0, under which a lower layer may have been changed.
+            let stamp = format!("{layer} on sealed layers {}", self.boot_id);
             if has_pending_directories(&path, &stamp).map_err(ImageError::io("read", &path))? {
                 // A second thread finds nothing to change, so it cannot disturb a mount by the first.
                 let _guard = self.layer_locks.lock(layer);

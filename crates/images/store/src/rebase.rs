@@ -20,6 +20,7 @@ impl Store {
     /// Fails if the layer or the parent is missing, or on an I/O error.
     pub fn rebase_layer(&self, lease: &Lease, layer: Digest, parent: Option<Digest>) -> Result<Digest> {
         lease.retain(GcNode::Layer(layer))?;
+        self.seal_layer(layer)?;
         let record = self.require_layer(layer)?;
         let chain = self.retain_on_parent(lease, record.diff_id, parent)?;
         let _guard = self.layer_locks.lock(chain);
@@ -64,6 +65,7 @@ impl Store {
         }
         let chain = chain_id(parent, diff_id);
         lease.retain(GcNode::Layer(chain))?;
+        self.seal_before_use(chain)?;
         Ok(chain)
     }
 }

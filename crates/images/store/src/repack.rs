@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::mpsc::SyncSender;
 use std::thread;
 
+use gantry_image_spec::Hasher;
 use gantry_model::{ByteSize, Digest};
 
 use crate::diff::{DiffMode, write_layer};
@@ -47,6 +48,11 @@ pub(crate) fn copy_through_tar(
         // The unpacker accepts a tar that ends between two members, so its success proves nothing here.
         (Err(error), _) | (Ok(_), Err(error)) => Err(error),
     }
+}
+
+/// Returns whether the tar of a stored directory has this digest.
+pub(crate) fn packs_to(dir: &Path, diff_id: Digest) -> bool {
+    write_layer(dir, DiffMode::ReadOnly, None, Hasher::default()).is_ok_and(|(hasher, _)| hasher.digest() == diff_id)
 }
 
 /// Sends the tar of a directory, and returns its size.

@@ -3,17 +3,11 @@
 //!
 //! Out of scope: checking the whole store, which `verify` does on request.
 
-use std::collections::BTreeSet;
-use std::io::ErrorKind;
-use std::path::PathBuf;
-
 use gantry_model::Digest;
 
 use crate::batch::{Batch, NewImage};
-use crate::error::{ImageError, Result};
-use crate::layer_record::content_digest;
+use crate::error::Result;
 use crate::store::{Store, lookup};
-use crate::verify::Finding;
 
 impl Store {
     /// Registers every complete manifest among the blobs. The tags are lost.
@@ -66,55 +60,5 @@ impl Store {
             }
         }
         Ok(blobs.iter().any(|digest| self.blobs.size(*digest).is_none()))
-    }
-
-    /// Reads the unpacked layers of `images`, and returns the damaged ones with their directories.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub fn damaged_layers(&self, images: &BTreeSet<Digest>) -> Result<Vec<(PathBuf, Finding)>> {
-        let chains: BTreeSet<Digest> = {
-            let state = self.state();
-            let entries = images.iter().filter_map(|image| lookup(&state.catalog, *image).ok());
-            entries.flat_map(|(_, entry)| entry.chain.iter().copied()).collect()
-        };
-        let mut damaged = Vec::new();
-        // A lost record is rebuilt when the layer is next used.
-        for chain in chains
-            .into_iter()
-            .filter(|chain| self.blobs.layer_record(*chain).is_some())
-        {
-            damaged.extend(
-                self.check_layer(chain)?
-                    .map(|finding| (self.blobs.layer_path(chain), finding)),
-            );
-        }
-        Ok(damaged)
-    }
-
-    /// Adds the digest of a layer's files to its record, unless it has one or has been removed.
-    pub(crate) fn record_content_digest(&self, chain: Digest) -> Result<()> {
-        if self
-            .blobs
-            .layer_record(chain)
-            .is_none_or(|record| record.content.is_some())
-        {
-            return Ok(());
-        }
-        let path = self.blobs.layer_path(chain);
-        let content = match content_digest(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            content => content.map_err(ImageError::io("read", &path))?,
-        };
-        let _guard = self.layer_locks.lock(chain);
-        let Some(mut record) = self.blobs.layer_record(chain) else {
-            return Ok(());
-        };
-        record.content = Some(content);
-        // The garbage collection that follows is what frees a full disk.
-        match self.blobs.write_record(chain, &record) {
-            Err(error) if error.is_disk_full() => Ok(()),
-            written => written,
-        }
     }
 }

@@ -51,7 +51,8 @@ impl Store {
 
     /// Opens the layers with which `layer` may share files.
     pub(crate) fn open_similar_layers(&self, layer: &LayerPlan) -> Vec<OwnedFd> {
-        let similar = self.similar_layers(layer, self.blobs.list_layers().unwrap_or_default());
+        let mut similar = self.similar_layers(layer, self.blobs.list_layers().unwrap_or_default());
+        similar.retain(|chain| self.blobs.layer_record(*chain).is_some_and(|record| record.is_sealed));
         let opened = similar
             .into_iter()
             .flat_map(|chain| File::open(self.blobs.layer_path(chain)));

@@ -7,6 +7,7 @@
 //! DIR/blobs/sha256/HEX     manifests, configs and layers, as in the OCI image layout
 //! DIR/layers/CHAIN-ID/     unpacked layers, lower layers for overlayfs
 //! DIR/records/             metadata of the unpacked layers
+//! DIR/retired/             replaced layers that may still be mounted
 //! DIR/leases/, DIR/roots/  GC roots outside the catalog
 //! DIR/partial/HEX          resumable partial downloads
 //! DIR/uploads/ID           uploads whose digest is not known yet
@@ -41,7 +42,7 @@ use crate::open_uploads::Uploads;
 use crate::parse_slots::ParseSlots;
 use crate::recent_deltas::RecentDeltas;
 
-/// Replaces the boot ID in the marker of a layer that is durable, but whose files [`Store::sync_layers`] has yet to hash.
+/// Replaces the boot ID in the marker of a layer that is durable. Unlike the removal of a marker, that write is synced.
 const SYNCED: &str = "synced";
 
 /// Summary of an image in the store.
@@ -137,6 +138,8 @@ pub struct Store {
     /// Layers being unpacked, committed or compressed, by chain ID. Acquired after `blob_locks` when both are needed. The
     /// locks are separate because an uncompressed base layer has the same blob digest and chain ID.
     pub(crate) layer_locks: KeyedLock,
+    /// The layers whose records may lack `is_sealed`, so that no other costs a read before its use.
+    pub(crate) unsealed: Mutex<BTreeSet<Digest>>,
     pub(crate) parse_slots: ParseSlots,
     pub(crate) uploads: Uploads,
     pub(crate) compressed_blobs: Mutex<CompressedBlobs>,
@@ -197,6 +200,7 @@ impl Store {
             }),
             blob_locks: KeyedLock::default(),
             layer_locks: KeyedLock::default(),
+            unsealed: Mutex::default(),
             parse_slots: ParseSlots::default(),
             uploads: Uploads::default(),
             compressed_blobs: Mutex::default(),
@@ -204,6 +208,7 @@ impl Store {
             _lock: lock,
         };
         store.drop_unsynced_layers()?;
+        store.find_unsealed_layers()?;
         if !has_catalog {
             store.rebuild_catalog()?;
         }
@@ -485,17 +490,6 @@ impl Store {
         Ok(())
     }
 
-    /// Records the digests of the files of new layers, without which [`Store::verify`] can only count and measure them.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub fn hash_new_layers(&self) -> Result<()> {
-        for (chain, _) in self.blobs.unsynced()? {
-            self.record_content_digest(chain)?;
-        }
-        Ok(())
-    }
-
     /// Makes one layer durable.
     pub(crate) fn sync_layer(&self, chain: Digest) -> Result<()> {
         self.sync_file_system()?;
@@ -503,13 +497,13 @@ impl Store {
         write_checksummed(&marker, SYNCED.as_bytes(), WriteOptions::PUBLIC).map_err(ImageError::io("write", &marker))
     }
 
-    fn sync_file_system(&self) -> Result<()> {
+    pub(crate) fn sync_file_system(&self) -> Result<()> {
         let layers = self.blobs.layers_dir();
         let directory = File::open(&layers).map_err(ImageError::io("open", &layers))?;
         rustix::fs::syncfs(directory).map_err(|error| ImageError::io("sync", &layers)(error.into()))
     }
 
-    /// Syncs all unpacked layers to disk, with the digests of their files. This is optional: a layer lost to a power failure is unpacked again. Called
+    /// Syncs all unpacked layers to disk. This is optional: a layer lost to a power failure is unpacked again. Called
     /// when the node is idle, for example by [`Store::collect`].
     ///
     /// # Errors
@@ -518,9 +512,6 @@ impl Store {
         let unsynced = self.blobs.unsynced()?;
         if unsynced.is_empty() {
             return Ok(());
-        }
-        for (chain, _) in &unsynced {
-            self.record_content_digest(*chain)?;
         }
         self.sync_file_system()?;
         for (chain, _) in unsynced {

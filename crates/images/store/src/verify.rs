@@ -1,96 +1,20 @@
 //! `Store::verify`: checks the integrity of everything on disk.
 //!
-//! Repair only deletes: corrupt content is dropped, so that it is fetched, unpacked or built again.
+//! Repair unpacks a damaged layer again (`verify_layers`). Other corrupt content is dropped, so that it is fetched or built again.
 
 use std::collections::BTreeSet;
 use std::io;
 
 use gantry_image_spec::HashingReader;
-use gantry_model::{Digest, ImageReference};
-use serde::{Deserialize, Serialize};
+use gantry_model::Digest;
 
 use crate::error::{ImageError, Result};
-use crate::layer_record::{content_digest, measure};
-use crate::lease::GcNode;
+use crate::finding::Finding;
 use crate::store::Store;
 
-/// An integrity problem in the store.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "finding", rename_all = "snake_case")]
-pub enum Finding {
-    /// A blob's content does not match its digest.
-    DamagedBlob {
-        /// The blob.
-        digest: Digest,
-        /// The digest of the actual content.
-        found: Digest,
-    },
-    /// An image lacks blobs.
-    IncompleteImage {
-        /// The image.
-        digest: Digest,
-        /// The missing blobs.
-        missing: Vec<Digest>,
-        /// The image's tags.
-        references: Vec<ImageReference>,
-    },
-    /// A blob's size does not match the image's manifest, or the image's documents are inconsistent.
-    InconsistentImage {
-        /// The image.
-        digest: Digest,
-        /// The reason.
-        reason: String,
-    },
-    /// An unpacked layer does not match its record.
-    DamagedLayer {
-        /// The layer's chain ID.
-        chain: Digest,
-        /// The reason.
-        reason: String,
-    },
-    /// A tag that points to no image.
-    DanglingName {
-        /// The tag.
-        reference: ImageReference,
-    },
-}
-
-impl Finding {
-    /// Returns a hint for resolving the problem.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::DamagedBlob { .. } => "repair removes the blob; pull, load or build the affected images again",
-            Self::IncompleteImage { .. } | Self::InconsistentImage { .. } => {
-                "repair removes the image; pull, load or build it again"
-            }
-            Self::DamagedLayer { .. } => "repair removes the layer; it is unpacked again on demand",
-            Self::DanglingName { .. } => "repair removes the tag; tag the image again",
-        }
-    }
-}
-
-impl std::fmt::Display for Finding {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::DamagedBlob { digest, found } => {
-                write!(formatter, "blob {digest}: content has digest {found}")
-            }
-            Self::IncompleteImage { digest, missing, .. } => {
-                write!(formatter, "image {digest}: {} of its blobs are missing", missing.len())
-            }
-            Self::InconsistentImage { digest, reason } => write!(formatter, "image {digest}: {reason}"),
-            Self::DamagedLayer { chain, reason } => write!(formatter, "layer {chain}: {reason}"),
-            Self::DanglingName { reference } => {
-                write!(formatter, "tag {}: points to a missing image", reference.familiar())
-            }
-        }
-    }
-}
-
 impl Store {
-    /// Hashes every blob and the files of every layer, and checks the catalog against both. With `repair`, removes
-    /// corrupt content, except layers of images in use, which may be mounted and are only reported.
+    /// Hashes every blob, compares every layer with its tar, and checks the catalog against both. With `repair`, replaces or removes
+    /// corrupt content, except what the images `in_use` may have mounted. Call [`Store::remove_retired_layers`] afterwards.
     ///
     /// # Errors
     /// Fails on an I/O error.
@@ -99,11 +23,11 @@ impl Store {
         for digest in self.blobs.list_blobs()? {
             findings.extend(self.check_blob(digest)?);
         }
-        for chain in self.blobs.list_layers()? {
-            findings.extend(self.check_layer(chain)?);
-        }
-        if repair {
-            self.remove_damaged(&findings, in_use)?;
+        findings.extend(self.verify_layers(self.blobs.list_layers()?, in_use, repair)?);
+        for finding in findings.iter().filter(|_| repair) {
+            if let Finding::DamagedBlob { digest, .. } = finding {
+                self.blobs.remove(*digest)?;
+            }
         }
         let catalog = self.state().catalog.clone();
         for digest in catalog.images.keys().copied() {
@@ -131,32 +55,6 @@ impl Store {
 
         let found = hashing.into_inner().digest();
         Ok((found != digest).then_some(Finding::DamagedBlob { digest, found }))
-    }
-
-    pub(crate) fn check_layer(&self, chain: Digest) -> Result<Option<Finding>> {
-        let damaged = |reason: String| Ok(Some(Finding::DamagedLayer { chain, reason }));
-        let Some(record) = self.blobs.layer_record(chain) else {
-            return damaged("layer record is missing".to_string());
-        };
-        let path = self.blobs.layer_path(chain);
-        let found = match measure(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            result => result.map_err(ImageError::io("read", &path))?,
-        };
-        if found != record.extent {
-            return damaged(format!(
-                "found {} entries with {} bytes, expected {} entries with {} bytes",
-                found.entries, found.bytes, record.extent.entries, record.extent.bytes
-            ));
-        }
-        let Some(expected) = record.content else {
-            return Ok(None);
-        };
-        match content_digest(&path) {
-            Ok(found) if found != expected => damaged("the content of a file has changed".to_string()),
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(ImageError::io("read", &path)(error)),
-            Ok(_) | Err(_) => Ok(None),
-        }
     }
 
     fn check_image(&self, digest: Digest) -> Result<Option<Finding>> {
@@ -205,31 +103,6 @@ impl Store {
         Ok(())
     }
 
-    fn remove_damaged(&self, findings: &[Finding], in_use: &BTreeSet<Digest>) -> Result<()> {
-        let mounted: BTreeSet<GcNode> = {
-            let state = self.state();
-            let images = in_use.iter().filter_map(|digest| state.catalog.images.get(digest));
-            images
-                .flat_map(|entry| entry.chain.iter().copied().map(GcNode::Layer))
-                .collect()
-        };
-        for finding in findings {
-            match finding {
-                Finding::DamagedBlob { digest, .. } => drop(self.blobs.remove(*digest)?),
-                Finding::DamagedLayer { chain, .. } if !mounted.contains(&GcNode::Layer(*chain)) => {
-                    if let Some(tmp) = self.move_layer_to_tmp(*chain)? {
-                        gantry_sys::tree::remove_all(&tmp).map_err(ImageError::io("remove", &tmp))?;
-                    }
-                }
-                Finding::DamagedLayer { .. }
-                | Finding::IncompleteImage { .. }
-                | Finding::InconsistentImage { .. }
-                | Finding::DanglingName { .. } => {}
-            }
-        }
-        Ok(())
-    }
-
     fn drop_from_catalog(&self, findings: &[Finding]) -> Result<()> {
         self.update(|catalog| {
             for finding in findings {
@@ -238,7 +111,10 @@ impl Store {
                         catalog.images.remove(digest);
                     }
                     Finding::DanglingName { reference } => drop(catalog.tags.remove(reference)),
-                    Finding::DamagedBlob { .. } | Finding::DamagedLayer { .. } => {}
+                    Finding::DamagedBlob { .. }
+                    | Finding::DamagedLayer { .. }
+                    | Finding::UnverifiedLayer { .. }
+                    | Finding::DamagedMount { .. } => {}
                 }
             }
             // Remove dangling references to the dropped images, so that the next run is clean.

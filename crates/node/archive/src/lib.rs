@@ -30,7 +30,7 @@ pub use entry_at::{EntryAt, Metadata, ensure_directory};
 #[cfg(target_os = "linux")]
 pub use extract::attributes::{is_allowed_xattr, is_layer_xattr, layer_seconds};
 #[cfg(target_os = "linux")]
-pub use extract::implied::{has_pending_directories, inherit_directories};
+pub use extract::implied::{has_inherited_attributes, has_pending_directories, inherit_directories, remove_inherited};
 #[cfg(target_os = "linux")]
 pub use extract::whiteout::{WHITEOUT_OPAQUE, WHITEOUT_PREFIX, XATTR_OPAQUE};
 #[cfg(target_os = "linux")]

@@ -4,7 +4,7 @@
 //! after the remedy if it needs one, do everything that uses the files.
 
 use std::cell::Cell;
-use std::fs::{self, Permissions};
+use std::fs::{self, Metadata};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
@@ -145,7 +145,7 @@ impl Node {
             let _ = node.run(command).ok();
         }
         let _ = node.web();
-        // The agent records the digests of the unpacked layers at its start, and every five minutes.
+        // The agent syncs the unpacked layers at its start, and every five minutes.
         node.restart_agent(|| {});
         until("the local network is created", || {
             node.call_docker_api(
@@ -262,7 +262,7 @@ impl Node {
         });
         let path = self.dir().join(&name);
         let older = fs::read(&path).expect("the file is readable");
-        let mode = fs::metadata(&path).expect("the file exists").permissions();
+        let status = fs::metadata(&path).expect("the file exists");
         if damage.is_none() {
             self.change_files();
         }
@@ -273,7 +273,7 @@ impl Node {
             intact = fs::read(&path).expect("the file is readable");
             log_start = fs::read(&log).expect("the agent has a log").len();
             // A new file, because a running program cannot be changed.
-            replace(&path, &older, &mode);
+            replace(&path, &older, &status);
             damage.inspect(|damage| damage.apply(&path));
         });
         let outcome = match damage {
@@ -292,7 +292,7 @@ impl Node {
             String::from_utf8_lossy(text.get(log_start..).unwrap_or(&text)).into_owned()
         });
         if outcome != Repaired {
-            self.restart_agent(|| replace(&path, &intact, &mode));
+            self.restart_agent(|| replace(&path, &intact, &status));
         }
         self.until_session();
         self.until_working();
@@ -339,10 +339,13 @@ impl Node {
 }
 
 /// Replaces or creates a file.
-fn replace(path: &Path, content: &[u8], mode: &Permissions) {
+fn replace(path: &Path, content: &[u8], status: &Metadata) {
     let _ = fs::remove_file(path);
     fs::write(path, content).expect("the file can be written");
-    fs::set_permissions(path, mode.clone()).expect("the mode can be set");
+    fs::set_permissions(path, status.permissions()).expect("the mode can be set");
+    // A file of a layer is damaged if it has another time.
+    let restored = fs::File::open(path).and_then(|file| file.set_modified(status.modified()?));
+    restored.expect("the time can be set");
 }
 
 /// Tries every damage. After a failure it goes on with the next class on a new node, so that one run shows all that fail.

@@ -87,6 +87,7 @@ impl Store {
     /// # Errors
     /// Fails on an I/O error.
     pub fn collect(&self, policy: &GcPolicy, usage: DiskUsage, in_use: &BTreeSet<Digest>) -> Result<Removed> {
+        self.remove_retired_layers(in_use)?;
         self.sync_layers()?;
         let before = self.all_nodes()?;
         let now = self.env.now();

@@ -250,10 +250,14 @@ impl Store {
 
     /// Moves a layer to `tmp/`, where it can be deleted later.
     pub(crate) fn move_layer_to_tmp(&self, chain: Digest) -> Result<Option<PathBuf>> {
+        self.move_layer(chain, self.blobs.tmp_path())
+    }
+
+    /// Moves a layer out of the store, and deletes its record. Returns `to` if the layer existed.
+    pub(crate) fn move_layer(&self, chain: Digest, to: PathBuf) -> Result<Option<PathBuf>> {
         let layer = self.blobs.layer_path(chain);
-        let tmp = self.blobs.tmp_path();
-        let moved = match fs::rename(&layer, &tmp) {
-            Ok(()) => Some(tmp),
+        let moved = match fs::rename(&layer, &to) {
+            Ok(()) => Some(to),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             Err(error) => return Err(ImageError::io("remove", &layer)(error)),
         };

@@ -101,11 +101,11 @@ pub fn changes(count: usize) -> impl Strategy<Value = Vec<(PathBuf, Change)>> {
 
 /// Returns every path below a directory, and the directory itself.
 fn paths(dir: &Path) -> Vec<PathBuf> {
-    let mut paths = vec![dir.to_path_buf()];
+    let mut found = vec![dir.to_path_buf()];
     if dir.symlink_metadata().unwrap().is_dir() {
-        paths.extend(names(dir).into_iter().flat_map(|name| paths(&dir.join(name))));
+        found.extend(names(dir).into_iter().flat_map(|name| paths(&dir.join(name))));
     }
-    paths
+    found
 }
 
 /// Describes all that a container can read of a layer, apart from the times of directories and whiteouts.
@@ -153,11 +153,9 @@ fn assert_equals_its_tar(store: &Store, lease: &Lease, layer: &CommittedLayer) {
     assert_eq!(store.verify(&BTreeSet::new(), false).unwrap(), []);
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
-
-    #[test]
-    fn a_stored_layer_equals_its_tar(changes in changes(24)) {
+#[test]
+fn a_stored_layer_equals_its_tar() {
+    proptest!(ProptestConfig::with_cases(64), |(changes in changes(24))| {
         let world = TestStore::new();
         let lease = world.store.lease_in_memory(DurationMs::secs(600));
         let workspace = world.store.workspace();
@@ -175,7 +173,7 @@ proptest! {
             file.set_permissions(fs::Permissions::from_mode(0o4777)).unwrap();
         }
         assert_equals_its_tar(&world.store, &lease, &layer);
-    }
+    });
 }
 
 #[test]

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use gantry_env::{Env, Seeded, System};
 use gantry_image_store::{
-    BlockKey, DeltaBase, Descriptor, DiskUsage, GcPolicy, IncomingBlob, LayerCompression, Lease, Store, is_delta_of,
+    BlockKey, DeltaBase, Descriptor, DiskUsage, Finding, GcPolicy, IncomingBlob, LayerCompression, Lease, Store,
+    is_delta_of,
 };
 use gantry_model::{ByteSize, Digest, DurationMs};
 
@@ -136,10 +137,29 @@ fn an_assembled_layer_survives_a_reboot_and_is_verified() {
     let store = Store::open(&dir).unwrap();
     assert_eq!(names(&dir.join("layers")).len(), 1);
     let layer = store.unpack(update.new).unwrap().remove(0);
-    store.hash_new_layers().unwrap();
     fs::write(layer.join("new"), noise(5000, 3)).unwrap();
     assert_eq!(store.verify(&NONE, true).unwrap().len(), 1);
     assert!(store.lacks_blobs(update.new) && store.unpack(update.new).is_err());
+}
+
+#[test]
+fn a_layer_that_0_1_0_has_assembled_is_kept_and_verified_once_its_blob_arrives() {
+    let mut update = Update::small();
+    update.assemble();
+    update.receiver.store.commit_runnable(update.new).unwrap();
+    let layer = update.receiver.store.unpack(update.new).unwrap().remove(0);
+    let outside = update.receiver.temp_dir.path().join("link");
+    fs::hard_link(layer.join("new"), &outside).unwrap();
+    update.receiver = crate::sealing::upgrade(update.receiver);
+    let in_use = BTreeSet::from([update.new]);
+    let findings = update.receiver.store.verify(&in_use, true).unwrap();
+    assert!(
+        matches!(findings[..], [Finding::UnverifiedLayer { .. }]),
+        "{findings:?}"
+    );
+    fs::write(outside, "late").unwrap();
+    update.send(update.layer.digest);
+    assert_eq!(update.receiver.store.verify(&NONE, false).unwrap(), []);
 }
 
 #[test]

@@ -18,6 +18,7 @@ mod possession;
 mod registry;
 mod removal;
 mod round_trip;
+mod sealing;
 mod sharing;
 mod streaming;
 mod transfer;

@@ -136,6 +136,53 @@ pub fn inherit_directories(layer: &Path, lower: &[PathBuf], stamp: &str) -> io::
     Ok(())
 }
 
+/// Returns whether the implied directories of a layer have the attributes that [`inherit_directories`] gives them.
+///
+/// # Errors
+/// Returns the OS error.
+pub fn has_inherited_attributes(layer: &Path, lower: &[PathBuf]) -> io::Result<bool> {
+    let lower = lower.iter().map(File::open).collect::<io::Result<Vec<File>>>()?;
+    let mut has_all = true;
+    walk(File::open(layer)?, |entry| -> io::Result<()> {
+        has_all &= entry.visit != Visit::Enter || has_inherited(entry, &lower)?;
+        Ok(())
+    })?;
+    Ok(has_all)
+}
+
+fn has_inherited(entry: &Entry<'_>, lower: &[File]) -> io::Result<bool> {
+    let directory = Rc::new(open_directory(entry.parent, entry.name)?);
+    let Some(mark) = read_mark(|buffer| fgetxattr(&directory, XATTR_IMPLIED, buffer))? else {
+        return Ok(true);
+    };
+    let source = find_directory(lower, entry.path)?.map(Rc::new);
+    Ok(match (mark.strip_prefix(LISTED_PREFIX), source) {
+        (Some(listed), Some(source)) => unlisted_xattrs(&directory, listed)? == unlisted_xattrs(&source, listed)?,
+        (Some(listed), None) => unlisted_xattrs(&directory, listed)?.is_empty(),
+        (None, Some(source)) => Attributes::read(&directory)? == Attributes::read(&source)?,
+        (None, None) => Attributes::read(&directory)? == Attributes::default_in(entry.parent)?,
+    })
+}
+
+/// Removes from the metadata of a directory what [`inherit_directories`] sets, which leaves what the layer's own tar determines.
+pub fn remove_inherited(metadata: &mut Metadata, is_root: bool) {
+    let Some(index) = metadata.xattrs.iter().position(|(name, _)| name == XATTR_IMPLIED) else {
+        return;
+    };
+    if is_root {
+        metadata.xattrs.remove(index);
+    } else if let Some(listed) = metadata.xattrs[index].1.clone().strip_prefix(LISTED_PREFIX) {
+        let listed: BTreeSet<&[u8]> = listed.split(|byte| *byte == 0).collect();
+        metadata
+            .xattrs
+            .retain(|(name, _)| !is_allowed_xattr(name.as_bytes()) || listed.contains(name.as_bytes()));
+    } else {
+        metadata.owner = None;
+        metadata.mode = 0;
+        metadata.xattrs.retain(|(name, _)| !is_layer_xattr(name.as_bytes()));
+    }
+}
+
 fn inherit(entry: &Entry<'_>, lower: &[File]) -> io::Result<()> {
     let directory = Rc::new(open_directory(entry.parent, entry.name)?);
     let Some(mark) = read_mark(|buffer| fgetxattr(&directory, XATTR_IMPLIED, buffer))? else {

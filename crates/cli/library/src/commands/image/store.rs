@@ -89,7 +89,7 @@ pub struct PruneArgs {
 pub struct VerifyArgs {
     #[command(flatten)]
     node: NodeArgs,
-    /// Delete corrupt content so that it is fetched again
+    /// Unpack damaged layers again, and delete other corrupt content so that it is fetched again
     #[arg(long)]
     repair: bool,
 }

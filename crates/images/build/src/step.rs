@@ -157,7 +157,12 @@ impl BuildJob<'_> {
             parent: top.0,
             epoch: self.epoch(),
         };
-        let committed = config.store.commit_layer(self.lease, &layer)?;
+        let committed = match step.operation {
+            Operation::Run(_) => config.store.commit_layer(self.lease, &layer)?,
+            Operation::Copy(_) | Operation::Add(_) | Operation::CreateDir(_) | Operation::Config => {
+                config.store.adopt_layer(self.lease, &layer)?
+            }
+        };
         let now = config.env.now();
         let record = CacheRecord {
             chain: committed.chain,

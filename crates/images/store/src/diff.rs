@@ -48,8 +48,8 @@ const PATH_OVERHEAD_BYTES: usize = 96;
 /// Whether the directory may be modified while its tar is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DiffMode {
-    /// A container has just written the directory. Overlayfs bookkeeping and sockets are removed, and times later than
-    /// `epoch` (in seconds) are clamped to it.
+    /// A build step has just written the directory. What a tar does not hold is removed from it, such as overlayfs bookkeeping,
+    /// sockets and fractions of a second, and times later than `epoch` (in seconds) are clamped to it.
     Commit { epoch: Option<i64> },
     /// The directory is a stored layer and is not modified.
     ReadOnly,
@@ -97,6 +97,17 @@ pub(crate) fn write_entries<'a, W: Write>(
         walk.visit(path)?;
     }
     walk.tar.finish().map_err(ImageError::io("archive", first))
+}
+
+/// Returns whether a directory has the attributes of an unpacked layer's root, which no tar changes.
+pub(crate) fn has_default_root(dir: &Path) -> io::Result<bool> {
+    let stat = statat(CWD, dir, AtFlags::SYMLINK_NOFOLLOW)?;
+    let names = xattr::names(|buffer| llistxattr(dir, buffer))?;
+    Ok(has_root_permissions(&stat) && !names.iter().any(|name| is_layer_xattr(name.to_bytes())))
+}
+
+const fn has_root_permissions(stat: &Stat) -> bool {
+    stat.st_mode & 0o7777 == ROOT_MODE && stat.st_uid == 0 && stat.st_gid == 0
 }
 
 fn open_root(dir: &Path) -> Result<Rc<OwnedFd>> {
@@ -222,8 +233,7 @@ impl<W: Write> TarWalker<W> {
         let (xattrs, opaque) = self.attributes(b"", &found)?;
         let names = self.list(b"", &found)?;
         self.clamp_mtime(b"", &found)?;
-        let is_default =
-            stat.st_mode & 0o7777 == ROOT_MODE && stat.st_uid == 0 && stat.st_gid == 0 && xattrs.is_empty();
+        let is_default = has_root_permissions(&stat) && xattrs.is_empty();
         if self.mode == DiffMode::ReadOnly && !is_default {
             self.begin(b"./", Kind::Directory, b"", &found, &xattrs)?;
         }
@@ -375,16 +385,10 @@ impl<W: Write> TarWalker<W> {
     }
 
     fn entry<'a>(&self, path: &'a [u8], kind: Kind, found: &DirEntryInfo, xattrs: &'a Attributes) -> Entry<'a> {
-        let mtime = found.stat.st_mtime;
-        let mtime = match self.mode {
-            // The unpacked layer must yield the same tar again.
-            DiffMode::Commit { epoch } => layer_seconds(epoch.map_or(mtime, |epoch| mtime.min(epoch))).unwrap_or(0),
-            DiffMode::ReadOnly => mtime,
-        };
         Entry {
             uid: found.stat.st_uid,
             gid: found.stat.st_gid,
-            mtime,
+            mtime: self.mtime(found),
             xattrs,
             ..Entry::plain(path, kind, found.stat.st_mode)
         }
@@ -397,21 +401,23 @@ impl<W: Write> TarWalker<W> {
         written.map_err(|error| self.io_error("archive", path, error))
     }
 
-    const fn epoch(&self) -> Option<i64> {
+    /// Returns the time for the tar. That of a new layer must survive unpacking, so that the layer yields the same tar again.
+    fn mtime(&self, found: &DirEntryInfo) -> i64 {
+        let mtime = found.stat.st_mtime;
         match self.mode {
-            DiffMode::Commit { epoch } => epoch,
-            DiffMode::ReadOnly => None,
+            DiffMode::Commit { epoch } => layer_seconds(epoch.map_or(mtime, |epoch| mtime.min(epoch))).unwrap_or(0),
+            DiffMode::ReadOnly => mtime,
         }
     }
 
-    /// Clamps the modification time on disk to the epoch, so that the directory matches its tar.
+    /// Sets the modification time on disk to that in the tar.
     fn clamp_mtime(&self, path: &[u8], found: &DirEntryInfo) -> Result<()> {
-        match self.epoch() {
-            Some(epoch) if found.stat.st_mtime >= epoch => found
-                .set_time(epoch, 0)
-                .map_err(|error| self.io_error("set the modification time of", path, error)),
-            _ => Ok(()),
+        let mtime = self.mtime(found);
+        if self.mode == DiffMode::ReadOnly || (mtime == found.stat.st_mtime && found.stat.st_mtime_nsec == 0) {
+            return Ok(());
         }
+        let set = found.set_time(mtime, 0);
+        set.map_err(|error| self.io_error("set the modification time of", path, error))
     }
 
     /// Returns the extended attributes that belong in an image, sorted, and whether the directory is opaque.
@@ -434,8 +440,14 @@ impl<W: Write> TarWalker<W> {
             } else if let Some(suffix) = overlay_name(&name) {
                 opaque |= suffix == b"opaque" && found.attribute(&name).map_err(io_error)? == b"y";
                 self.strip_overlay_xattr(path, found, &name, suffix)?;
+            } else if name.starts_with(b"trusted.")
+                && self.mode != DiffMode::ReadOnly
+                && !xattr::is_node_specific(&name)
+            {
+                lremovexattr(&place, OsStr::from_bytes(&name)).map_err(io_error)?;
             }
         }
+        opaque &= FileType::from_raw_mode(found.stat.st_mode) == FileType::Directory;
         if opaque && self.mode != DiffMode::ReadOnly {
             lsetxattr(found.proc_path(), XATTR_OPAQUE, b"y", XattrFlags::empty()).map_err(io_error)?;
         }
@@ -444,7 +456,7 @@ impl<W: Write> TarWalker<W> {
 
     /// Removes an overlayfs-internal attribute from an upper directory; a lower directory must not have it.
     fn strip_overlay_xattr(&self, path: &[u8], found: &DirEntryInfo, name: &[u8], suffix: &[u8]) -> Result<()> {
-        if self.mode == DiffMode::ReadOnly || name == XATTR_OPAQUE.as_bytes() {
+        if self.mode == DiffMode::ReadOnly {
             return Ok(());
         }
         if suffix == b"redirect" || suffix == b"metacopy" {

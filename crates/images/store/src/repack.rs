@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::mpsc::SyncSender;
 use std::thread;
 
-use gantry_image_spec::Hasher;
+use gantry_image_spec::{Hasher, HashingWriter};
 use gantry_model::{ByteSize, Digest};
 
 use crate::diff::{DiffMode, write_layer};
@@ -17,7 +17,7 @@ use crate::meter::LayerMeter;
 use crate::pipeline::{CHUNK_BYTES, Chunk, channel};
 use crate::unpack::unpack_layer;
 
-/// The tar from which a copy was unpacked.
+/// The tar of a new layer.
 pub(crate) struct CopiedTar {
     pub(crate) diff_id: Digest,
     pub(crate) size: ByteSize,
@@ -48,6 +48,16 @@ pub(crate) fn copy_through_tar(
         // The unpacker accepts a tar that ends between two members, so its success proves nothing here.
         (Err(error), _) | (Ok(_), Err(error)) => Err(error),
     }
+}
+
+/// Hashes the tar of a directory that nothing else writes to.
+pub(crate) fn hash_in_place(dir: &Path, mode: DiffMode, meter: Option<Box<dyn LayerMeter>>) -> Result<CopiedTar> {
+    let (hashed, extent) = write_layer(dir, mode, meter, HashingWriter::new(io::sink()))?;
+    Ok(CopiedTar {
+        diff_id: hashed.digest(),
+        size: ByteSize(hashed.size()),
+        extent,
+    })
 }
 
 /// Returns whether the tar of a stored directory has this digest.

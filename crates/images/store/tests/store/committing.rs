@@ -177,6 +177,22 @@ fn a_stored_layer_equals_its_tar() {
 }
 
 #[test]
+fn an_adopted_layer_equals_its_tar() {
+    proptest!(ProptestConfig::with_cases(64), |(changes in changes(24))| {
+        let world = TestStore::new();
+        let lease = world.store.lease_in_memory(DurationMs::secs(600));
+        let workspace = world.store.workspace();
+        let upper = workspace.create_subdir("upper").unwrap();
+        for (path, change) in &changes {
+            let _ = change.apply(&upper, path);
+        }
+        let layer = UpperLayer { upper: &upper, parent: None, epoch: None };
+        let layer = world.store.adopt_layer(&lease, &layer).unwrap();
+        assert_equals_its_tar(&world.store, &lease, &layer);
+    });
+}
+
+#[test]
 fn writes_during_a_commit_cannot_make_a_layer_differ_from_its_diff_id() {
     const BYTES: u64 = 1 << 20;
     let world = TestStore::new();

@@ -10,7 +10,7 @@ use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu};
 use gantry_upgrade::RemoteUpgrade;
 
-use crate::limits::{LINK_NAME_MAX, LOCAL_POOL_SIZE_MIN, RESERVE_MEMORY_DEFAULT};
+use crate::limits::{LINK_NAME_MAX, LOCAL_POOL_SIZE_MIN, RESERVE_MEMORY_DEFAULT, WORK_CPU_MIN, WORK_MEMORY_MIN};
 
 /// The default agent port.
 pub const AGENT_PORT: u16 = gantry_model::system_ports::AGENT_PORT;
@@ -56,6 +56,10 @@ pub struct AgentConfig {
     pub userns: UserNamespace,
     /// The limit on processes and threads of build steps, and of containers whose spec does not set one.
     pub default_pids_limit: u32,
+    /// The memory that the builds, imports, copies and backups of one namespace share; `None` for half of the node's.
+    pub work_memory_limit: Option<ByteSize>,
+    /// The CPU that they share; `None` for no limit.
+    pub work_cpu_limit: Option<MilliCpu>,
     /// CPU that replicas may not reserve.
     pub reserve_cpu: MilliCpu,
     /// Memory that replicas may not reserve.
@@ -133,6 +137,8 @@ impl Default for AgentConfig {
             runs_server: false,
             userns: UserNamespace::Node,
             default_pids_limit: gantry_model::limits::PIDS_DEFAULT,
+            work_memory_limit: None,
+            work_cpu_limit: None,
             reserve_cpu: MilliCpu::ZERO,
             reserve_memory: RESERVE_MEMORY_DEFAULT,
             max_replicas: None,
@@ -190,6 +196,16 @@ impl AgentConfig {
         }
         if let Some(name) = self.name.as_ref().filter(|name| name.trim().is_empty()) {
             errors.push(format!("invalid node name '{name}'"));
+        }
+        if let Some(limit) = self.work_memory_limit.filter(|limit| *limit < WORK_MEMORY_MIN) {
+            errors.push(format!(
+                "invalid work memory limit {limit}: expected at least {WORK_MEMORY_MIN}"
+            ));
+        }
+        if let Some(limit) = self.work_cpu_limit.filter(|limit| *limit < WORK_CPU_MIN) {
+            errors.push(format!(
+                "invalid work CPU limit {limit}: expected at least {WORK_CPU_MIN}"
+            ));
         }
         if let Some(pool) = self.local_pool.filter(|pool| pool.size() < LOCAL_POOL_SIZE_MIN) {
             errors.push(format!("address pool {pool} is too small"));

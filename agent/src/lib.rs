@@ -43,6 +43,7 @@ mod testing;
 mod tests;
 mod usage;
 mod volume_users;
+mod workers;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -104,12 +105,10 @@ pub use gantry_ingress::Config as IngressConfig;
 pub use gantry_ingress::process::run as serve_ingress;
 pub use gantry_worker::enable as enable_workers;
 pub use host::confinement::{confine_dns, confine_dns_broker, confine_ingress};
-pub use host::worker::run_worker;
 pub use mount_table::mounts_below;
-pub use moves::repository_process::job::run as run_repository_process;
-pub use moves::repository_process::protocol::JOB as REPOSITORY_JOB;
 pub use offline::{halt, run_dir_owner, set_servers};
 pub use session::membership::is_rejected;
+pub use workers::run_worker;
 
 /// Runs the agent until `stop` is cancelled. Containers keep running afterwards, unless systemd is shutting the machine down.
 ///
@@ -241,7 +240,8 @@ impl Agent {
         let containers = Containers::open(&config).await?;
         let store = {
             let dir = config.data_dir.join("images");
-            Arc::new(blocking(move || Store::open(dir)).await?)
+            let store = blocking(move || Store::open(dir)).await?;
+            Arc::new(store.with_helpers(containers.helpers().clone()))
         };
         let images = NodeImages::new(store, servers.clone(), channels.clone());
         let datapath = NodeDatapath::new(gantry_datapath::Config {

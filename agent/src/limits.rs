@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use gantry_env::Backoff;
-use gantry_model::{ByteSize, DurationMs};
+use gantry_model::{ByteSize, DurationMs, MilliCpu};
 
 /// Connections to the node's Docker socket, of which clients keep one for each attach, wait and log. Further ones wait, so that a leak
 /// cannot take all of the agent's descriptors.
@@ -177,6 +177,14 @@ pub const LOCATE_TIMEOUT: DurationMs = DurationMs(3_000);
 pub const TAG_CHECK_TIMEOUT: DurationMs = DurationMs(1_000);
 /// Default memory reserved for the host itself: the agent and its shims (about 2 MiB each).
 pub const RESERVE_MEMORY_DEFAULT: ByteSize = ByteSize::mib(128);
+/// By default, the work of one namespace may use the node's memory divided by this, but at least [`WORK_MEMORY_DEFAULT_MIN`].
+pub const WORK_MEMORY_DIVISOR: u64 = 2;
+/// Room for four layers that are decompressed at a time with a window of 128 MiB, the largest that zstd accepts by default.
+pub const WORK_MEMORY_DEFAULT_MIN: ByteSize = ByteSize::mib(512);
+/// With less, a helper could hardly start, so that no image could be unpacked.
+pub const WORK_MEMORY_MIN: ByteSize = ByteSize::mib(32);
+/// The smallest quota of the kernel: 1 ms in each period of 100 ms.
+pub const WORK_CPU_MIN: MilliCpu = MilliCpu(10);
 /// Maximum length of a link name (`IFNAMSIZ` without the trailing NUL, linux/if.h).
 pub const LINK_NAME_MAX: usize = 15;
 /// Timeout for the leader to acknowledge a network that a standalone container joins. This normally takes tens of

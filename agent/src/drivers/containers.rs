@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
 use gantry_cgroup::Layout;
+use gantry_helper::Helpers;
 use gantry_lifecycle::{Attempt, RecoveredContainer};
 use gantry_model::phase::{Exit, OomCause};
 use gantry_model::spec::{ContainerSpec, LogLimits, NamespaceMode, Resources, UserNamespace};
@@ -40,6 +41,7 @@ use super::{
 use crate::config::AgentConfig;
 use crate::data_dir::trash::Trash;
 use crate::host::descriptor::register_fd;
+use crate::host::helper::open_helpers;
 use crate::host::{blocking, blocking_in_start_turn, on_own_thread};
 
 /// Launches and controls containers through shims.
@@ -55,6 +57,7 @@ struct Inner {
     shim: PathBuf,
     layout: Layout,
     cgroup_parent: String,
+    helpers: Helpers,
     /// Default user namespace mode.
     userns: UserNamespace,
     default_pids_limit: u32,
@@ -73,9 +76,9 @@ impl Containers {
         (inner.shim.clone(), inner.layout.clone(), inner.cgroup_parent.clone())
     }
 
-    /// Returns the cgroup below which the agent creates its own.
-    pub(crate) fn cgroup_parent(&self) -> &str {
-        &self.inner.cgroup_parent
+    /// Returns the helpers for the node's own work, whose cgroups are next to those of the containers.
+    pub(crate) fn helpers(&self) -> &Helpers {
+        &self.inner.helpers
     }
 
     /// Installs the shim, creates the driver for the containers of replicas, thaws what the previous agent has left frozen, and ends its
@@ -87,7 +90,8 @@ impl Containers {
             .await
             .map_err(|error| internal_error(&error))?;
         let layout = blocking(Layout::detect).await.map_err(|error| internal_error(&error))?;
-        let containers = Self::new(config, shim, layout.clone());
+        let helpers = open_helpers(config, layout.clone()).await;
+        let containers = Self::new(config, shim, layout.clone(), helpers);
         let run_dir = config.run_dir.clone();
         let cgroup_parent = config.cgroup_parent.clone();
         blocking(move || gantry_build::remove_orphans(&run_dir, &layout, &cgroup_parent)).await;
@@ -97,7 +101,7 @@ impl Containers {
     }
 
     /// Creates the driver for the containers of replicas.
-    pub(crate) fn new(config: &AgentConfig, shim: PathBuf, layout: Layout) -> Self {
+    pub(crate) fn new(config: &AgentConfig, shim: PathBuf, layout: Layout, helpers: Helpers) -> Self {
         Self {
             inner: Arc::new(Inner {
                 replicas: config.data_dir.join("replicas"),
@@ -107,6 +111,7 @@ impl Containers {
                 freezer: Freezer::new(&config.run_dir, layout.clone()),
                 layout,
                 cgroup_parent: config.cgroup_parent.clone(),
+                helpers,
                 userns: config.userns,
                 default_pids_limit: config.default_pids_limit,
                 user_ids: Arc::new(UserRanges::open(&config.run_dir)),
@@ -126,6 +131,7 @@ impl Containers {
                 shim: inner.shim.clone(),
                 layout: inner.layout.clone(),
                 cgroup_parent: inner.cgroup_parent.clone(),
+                helpers: inner.helpers.clone(),
                 userns: inner.userns,
                 default_pids_limit: inner.default_pids_limit,
                 user_ids: Arc::clone(&inner.user_ids),

@@ -92,6 +92,18 @@ impl NodeImages {
         images
     }
 
+    /// Returns the same images, with a store whose work a namespace pays for. An empty name stands for the node.
+    pub(crate) fn for_namespace(&self, namespace: &str) -> Self {
+        let helpers = self
+            .store
+            .helpers()
+            .for_namespace(gantry_model::Name::new(namespace).ok());
+        Self {
+            store: Arc::new(self.store.with_helpers(helpers)),
+            ..self.clone()
+        }
+    }
+
     /// Returns the images pinned on this node for the cluster.
     pub(crate) const fn pinned(&self) -> &PinnedImages {
         &self.pinned
@@ -333,7 +345,7 @@ impl NodeImages {
         };
         let error = match self.with_store(unpack).await {
             Ok(ready) => return Ok(ready),
-            Err(error @ ImageError::Io { .. }) => return Err(error.into()),
+            Err(error @ (ImageError::Io { .. } | ImageError::Helper(_))) => return Err(error.into()),
             Err(error) => ApiError::from(error),
         };
         let is_full = error.code == ErrorCode::Exhausted;
@@ -587,15 +599,16 @@ impl Images for NodeImages {
             None => self.resolve(reference)?,
         };
         let previous = self.previous_version(namespace, reference);
+        let images = self.for_namespace(namespace);
         if self.with_store(move |store| store.info(digest)).await.is_err() {
-            let fetched = self.fetch(digest, reference, previous).await;
+            let fetched = images.fetch(digest, reference, previous).await;
             fetched.map_err(|error| failure(reference, error))?;
         }
         if let Ok(parsed) = reference.parse::<ImageReference>() {
             let checked = self.check_pinned(&parsed, digest).await;
             checked.map_err(|error| failure(reference, error))?;
         }
-        let ready = self.unpack_or_repair(digest, reference, previous).await;
+        let ready = images.unpack_or_repair(digest, reference, previous).await;
         let ready = ready.map_err(|error| failure(reference, error))?;
         if let Ok(parsed) = reference.parse() {
             self.store.record_use(digest, namespace, &parsed);

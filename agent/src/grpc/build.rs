@@ -112,13 +112,8 @@ pub(super) async fn open(
     }
     let cancel = Cancel::new().map_err(|error| error.into_api_error("build"))?;
     let (output, responses) = mpsc::channel(STREAM_BUFFER);
-    let remote = RemoteClient::new(
-        &request,
-        output.clone(),
-        service.builder.contents(&request),
-        &service.builder.memory(&request),
-        cancel.clone(),
-    );
+    let contents = service.builder.contents(&request);
+    let remote = RemoteClient::new(&request, output.clone(), contents, cancel.clone())?;
     let service = service.clone();
     task::spawn(async move {
         // Its task keeps the response stream open while the client can send, so it must end with the build, even on a panic.

@@ -116,6 +116,8 @@ pub(crate) struct Target {
     /// Human-readable name.
     pub(crate) name: String,
     pub(crate) containers: Containers,
+    /// `None` for a standalone container.
+    pub(crate) namespace: Option<gantry_model::Name>,
     /// PID of its init process, while running.
     pub(crate) pid: Option<u32>,
     /// Whether a user has frozen it.
@@ -127,6 +129,11 @@ pub(crate) struct Target {
 }
 
 impl Target {
+    /// Returns the helpers that copy its files.
+    fn helpers(&self) -> gantry_helper::Helpers {
+        self.containers.helpers().for_namespace(self.namespace.clone())
+    }
+
     fn check_running(&self) -> Result<(), ApiError> {
         let stopped = || ApiError::conflict(format!("container {}", self.name), "is not running");
         self.pid.map(drop).ok_or_else(stopped)
@@ -162,6 +169,7 @@ impl NodeService {
             name: record.name.clone(),
             is_paused: record.lifecycle.machine().is_paused(),
             containers: self.standalone.clone(),
+            namespace: None,
             pid: record.lifecycle.state.pid,
             resources: record.spec.resources.clone(),
             is_active: Box::new(move || {
@@ -184,6 +192,7 @@ impl NodeService {
             is_paused: record.machine.containers()[index].is_paused(),
             name: named.map_or_else(|| record.item.name(), |name| format!("{}/{name}", record.item.name())),
             containers: self.containers.clone(),
+            namespace: Some(record.item.namespace.clone()),
             // The record has only that of the first container, which is in the same network namespace.
             pid: record.machine.observed().pid.map(std::num::NonZeroU32::get),
             resources: found.resources.clone(),

@@ -75,14 +75,13 @@ impl Registries {
     /// Returns a client for the requests of a namespace. That of an isolated one has its own connections, since an open one is not
     /// checked again.
     pub(crate) fn for_namespace(&self, namespace: &str) -> Self {
-        match dialer::isolated(&self.dialer, &self.shared, namespace).filter(|_| !self.is_for_root()) {
-            Some(dialer) => Self {
-                client: self.client.reconfigured(self.options.clone(), dialer.clone()),
-                dialer,
-                ..self.clone()
-            },
-            None => self.clone(),
+        let mut registries = self.clone();
+        registries.images = self.images.for_namespace(namespace);
+        if let Some(dialer) = dialer::isolated(&self.dialer, &self.shared, namespace).filter(|_| !self.is_for_root()) {
+            registries.client = self.client.reconfigured(self.options.clone(), dialer.clone());
+            registries.dialer = dialer;
         }
+        registries
     }
 
     /// Returns whether [`Self::for_root`] has returned this client.

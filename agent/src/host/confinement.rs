@@ -20,8 +20,8 @@ use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 
 // Sets of one capability each (linux/capability.h).
 const CAP_DAC_READ_SEARCH: u64 = 1 << 2;
-const CAP_NET_BIND_SERVICE: u64 = 1 << 10;
-const CAP_SYS_ADMIN: u64 = 1 << 21;
+pub(super) const CAP_NET_BIND_SERVICE: u64 = 1 << 10;
+pub(super) const CAP_SYS_ADMIN: u64 = 1 << 21;
 
 /// What a process keeps.
 pub(super) struct Confinement {
@@ -52,6 +52,14 @@ pub(super) const WORKER: Confinement = Confinement {
     user_id: 65_523,
     capabilities: CAP_SYS_ADMIN,
 };
+
+/// Returns the user of a [helper](super::helper), with the capabilities of its kind.
+pub(super) const fn helper_user(capabilities: u64) -> Confinement {
+    Confinement {
+        user_id: 65_530,
+        capabilities,
+    }
+}
 
 /// The share of the node's memory at which the kernel kills a process, which the agent then restarts, instead of a replica.
 const MEMORY_DIVISOR: u64 = 4;
@@ -153,7 +161,7 @@ fn filter_system_calls(capabilities: u64) -> nix::Result<()> {
     seccomp::load(&Vec::from_iter(filter.into_iter().map(seccomp::unpack)), ALL_THREADS)
 }
 
-/// Returns how much memory the ingress may use on this node. The DNS servers get as much, and so do the backups.
+/// Returns how much memory the ingress may use on this node. The DNS servers get as much.
 pub(crate) fn memory_limit() -> ByteSize {
     let memory = super::capacity::memory().unwrap_or_default();
     ByteSize(memory.0 / MEMORY_DIVISOR).max(MEMORY_LIMIT_MIN)

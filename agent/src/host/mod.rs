@@ -6,6 +6,7 @@ pub(crate) mod clock;
 pub(crate) mod confinement;
 pub(crate) mod descriptor;
 pub(crate) mod faults;
+pub(crate) mod helper;
 pub(crate) mod interfaces;
 pub(crate) mod resolv_conf;
 pub(crate) mod socket_file;

@@ -6,14 +6,14 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_proto::api::BackupObstacle;
 use gantry_proto::internal::{SnapshotList, VolumeRepository};
 use gantry_volume_backup::{Credentials, Error, Location};
 use tokio_util::sync::CancellationToken;
 
 use super::Moves;
-use super::repository_process::{History, IfMissing, Opening, RepositoryError, RepositoryProcess};
+use super::repository_process::{History, IfMissing, Open, RepositoryError, RepositoryProcess};
 use crate::drivers::volumes::metadata;
 use crate::host::on_own_thread;
 use crate::network::dialer;
@@ -92,15 +92,18 @@ impl Moves {
         let data_dir = self.volumes.data_dir();
         let volume = self.store.volume(name);
         let excluded = [volume.join("_data"), volume, data_dir.join("volumes"), data_dir.into()];
-        let opening = Opening {
+        let open = Open {
             location: request.location.clone(),
             credentials,
             series: name.clone(),
             if_missing,
             isolation: dialer::isolation(&self.shared, &request.namespace),
-            cgroup_parent: self.replicas.cgroup_parent().to_string(),
         };
         let dialer = self.dialer.clone();
+        let helpers = self
+            .replicas
+            .helpers()
+            .for_namespace(Name::new(&request.namespace).ok());
         let checked = move || match &location {
             Location::Directory(path) if is_within(path, &excluded) => Err(Error::Invalid {
                 what: "backup location",
@@ -108,7 +111,7 @@ impl Moves {
                 expected: "a path without '..', outside the volume and the agent's data directory",
             }
             .into()),
-            Location::Directory(_) | Location::S3 { .. } => RepositoryProcess::open(&opening, dialer),
+            Location::Directory(_) | Location::S3 { .. } => RepositoryProcess::open(&helpers, &open, dialer),
         };
         in_repository(name, checked).await
     }

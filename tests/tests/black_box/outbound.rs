@@ -100,7 +100,7 @@ http.server.ThreadingHTTPServer(("127.0.0.1", 8099), Handler).serve_forever()
 const SANDBOX: &str = r#"cd /proc/$1
     for kind in user mnt net ipc uts; do [ "$(readlink ns/$kind)" != "$(readlink /proc/self/ns/$kind)" ] || echo "shares $kind"; done
     ls -A root/
-    cat uid_map environ
+    cat uid_map; tr '\0' '\n' <environ | grep -v ^GANTRY_CGROUP_FILES= || true
     readlink fd/* | grep -Ev '^(socket:|anon_inode:|/dev/null$)' || true
     awk '/^Max (processes|open files)/ { print $(NF-1) } /^Max address space/ { print ($(NF-1) + 0 > 0 && $(NF-1) + 0 < 2^31) }' limits"#;
 

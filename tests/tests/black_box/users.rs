@@ -5,6 +5,7 @@ mod isolated;
 mod layers;
 mod native_api;
 mod plans;
+mod work;
 
 use std::path::Path;
 use std::process::Command;

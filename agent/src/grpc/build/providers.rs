@@ -55,7 +55,8 @@ impl BaseImageProvider {
             namespace: wanted.namespace,
             prefers_registry: wanted.fresh && wanted.reference.digest().is_none(),
         };
-        let target = self.runtime.block_on(self.images.pull_from_cluster(lookup))?;
+        let images = self.images.for_namespace(wanted.namespace.unwrap_or_default());
+        let target = self.runtime.block_on(images.pull_from_cluster(lookup))?;
         Ok(target.and_then(|target| self.images.store().for_platform(target, wanted.platform)))
     }
 

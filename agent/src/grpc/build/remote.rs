@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use gantry_build::{Cancel, Client, Contents, Incoming, MemoryPool, Reservation};
+use gantry_build::{Cancel, Client, Contents, Incoming, Listing, Listings};
 use gantry_env::System;
 use gantry_model::build::{BuildEvent, BuildRequest, ContextEntry};
 use gantry_model::{ApiError, Digest, ImageReference};
@@ -38,6 +38,8 @@ const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const DIGESTS_MAX: usize = 10_000;
 /// Estimated memory per context or entry, apart from its text.
 const ENTRY_BYTES: usize = 384;
+/// Maximum estimated memory for the names of contexts, which clients may send without a request.
+const CONTEXT_NAMES_BYTES_MAX: usize = 1 << 20;
 /// Maximum bytes in all secrets of a build.
 const SECRET_BYTES_MAX: usize = 16 << 20;
 /// Maximum open SSH agent connections; each holds a thread and a descriptor.
@@ -60,8 +62,7 @@ pub(super) struct RemoteClient {
     /// The next ID for the agent's own steps. These count down, while the executor's count up from 0.
     steps: AtomicU32,
     inbox: Mutex<Inbox>,
-    /// Covers the listings of all contexts, which clients may send without a request.
-    listing_memory: Mutex<Reservation>,
+    listings: Listings,
     changed: Condvar,
     /// Set before the build starts, if the cluster has signature rules.
     pub(super) admission: OnceLock<ImageAdmission>,
@@ -69,7 +70,9 @@ pub(super) struct RemoteClient {
 
 #[derive(Default)]
 struct Inbox {
-    entries: BTreeMap<String, Vec<ContextEntry>>,
+    /// Contexts whose listing has begun.
+    listed: BTreeSet<String>,
+    listed_bytes: usize,
     complete: BTreeSet<String>,
     /// Contexts that the client has been asked to list.
     requested: BTreeSet<String>,
@@ -86,6 +89,16 @@ struct Inbox {
 }
 
 impl Inbox {
+    fn add_context(&mut self, name: &str) -> Result<(), ApiError> {
+        if self.listed.insert(name.to_string()) {
+            self.listed_bytes += ENTRY_BYTES + name.len();
+        }
+        if self.listed_bytes > CONTEXT_NAMES_BYTES_MAX {
+            return Err(ApiError::invalid("build", "the client sent too many contexts"));
+        }
+        Ok(())
+    }
+
     fn add_secret(&mut self, reply: SecretReply) -> Result<(), ApiError> {
         if !self.requested_secrets.contains(&reply.id) {
             return Err(ApiError::invalid(
@@ -104,7 +117,7 @@ impl Inbox {
     }
 }
 
-/// Estimates the memory of a part of a listing, including the copy that the executor gets.
+/// Estimates the memory of a part of a listing, including its converted copy.
 fn listing_bytes(message: &ContextEntries) -> usize {
     2 * prost::Message::encoded_len(message) + (message.entries.len() + 1) * ENTRY_BYTES
 }
@@ -123,10 +136,10 @@ impl RemoteClient {
         request: &BuildRequest,
         output: Output,
         contents: Arc<Contents>,
-        memory: &MemoryPool,
         cancel: Cancel,
-    ) -> Arc<Self> {
-        Arc::new(Self {
+    ) -> Result<Arc<Self>, ApiError> {
+        let listings = Listings::create(&contents, &System).map_err(|error| error.into_api_error("build"))?;
+        Ok(Arc::new(Self {
             output,
             contents,
             cancel,
@@ -137,9 +150,9 @@ impl RemoteClient {
             steps: AtomicU32::new(u32::MAX),
             inbox: Mutex::default(),
             admission: OnceLock::new(),
-            listing_memory: Mutex::new(memory.reservation()),
+            listings,
             changed: Condvar::new(),
-        })
+        }))
     }
 
     /// Allocates an ID for one of the agent's own steps.
@@ -214,20 +227,12 @@ impl RemoteClient {
     }
 
     fn handle_entries(&self, message: ContextEntries) -> Result<(), ApiError> {
-        self.listing_memory
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .grow(listing_bytes(&message))?;
+        self.inbox().add_context(&message.context)?;
         let entries = Vec::<ContextEntry>::from_proto(message.entries)?;
-        let mut inbox = self.inbox();
-        inbox
-            .entries
-            .entry(message.context.clone())
-            .or_default()
-            .extend(entries);
+        let appended = self.listings.append(&message.context, entries);
+        appended.map_err(|error| error.into_api_error("build context"))?;
         if message.last {
-            inbox.complete.insert(message.context);
-            drop(inbox);
+            self.inbox().complete.insert(message.context);
             self.changed.notify_all();
         }
         Ok(())
@@ -342,10 +347,10 @@ impl Client for RemoteClient {
         Ok(())
     }
 
-    fn entries(&self, context: &str, paths: &[String]) -> Result<Vec<ContextEntry>, ApiError> {
+    fn entries(&self, context: &str, paths: &[String]) -> Result<Listing, ApiError> {
         let is_unlisted = {
             let mut inbox = self.inbox();
-            !inbox.entries.contains_key(context) && inbox.requested.insert(context.to_string())
+            !inbox.listed.contains(context) && inbox.requested.insert(context.to_string())
         };
         if is_unlisted {
             self.send_blocking(build_output::Output::NeedContext(NeedContext {
@@ -353,10 +358,8 @@ impl Client for RemoteClient {
                 paths: paths.to_vec(),
             }))?;
         }
-        self.wait(|inbox| {
-            let is_complete = inbox.complete.contains(context);
-            is_complete.then(|| inbox.entries.get(context).cloned().unwrap_or_default())
-        })
+        self.wait(|inbox| inbox.complete.contains(context).then_some(()))?;
+        Ok(self.listings.of(context))
     }
 
     fn fetch(&self, digests: &[Digest]) -> Result<(), ApiError> {
@@ -460,13 +463,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let contents = Arc::new(Contents::open(dir.path()).unwrap());
         let (output, mut sent) = mpsc::channel(1);
-        let client = RemoteClient::new(
-            &BuildRequest::default(),
-            output,
-            contents,
-            &MemoryPool::new(0),
-            Cancel::new().unwrap(),
-        );
+        let client = RemoteClient::new(&BuildRequest::default(), output, contents, Cancel::new().unwrap()).unwrap();
         let mut peers = Vec::new();
         for _ in 0..=SSH_CONNECTIONS_MAX {
             let (connection, peer) = UnixStream::pair().unwrap();
@@ -489,24 +486,10 @@ mod tests {
 
     #[test]
     fn names_of_empty_contexts_count_towards_the_limit() {
-        let dir = tempfile::tempdir().unwrap();
-        let contents = Arc::new(Contents::open(dir.path()).unwrap());
-        let (output, _sent) = mpsc::channel(1);
-        let memory = MemoryPool::new(3000);
-        let client = RemoteClient::new(
-            &BuildRequest::default(),
-            output,
-            contents,
-            &memory,
-            Cancel::new().unwrap(),
-        );
-        let message = ContextEntries {
-            context: "a".repeat(1000),
-            entries: Vec::new(),
-            last: true,
-        };
-        assert!(client.handle_entries(message.clone()).is_ok());
-        assert!(client.handle_entries(message).is_err());
+        let mut inbox = Inbox::default();
+        let name = "a".repeat(CONTEXT_NAMES_BYTES_MAX / 2);
+        assert!(inbox.add_context(&name).is_ok() && inbox.add_context(&name).is_ok());
+        assert!(inbox.add_context(&format!("{name}b")).is_err());
     }
 
     #[test]
@@ -514,13 +497,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let contents = Arc::new(Contents::open(dir.path()).unwrap());
         let (output, _sent) = mpsc::channel(1);
-        let client = RemoteClient::new(
-            &BuildRequest::default(),
-            output,
-            contents,
-            &MemoryPool::new(0),
-            Cancel::new().unwrap(),
-        );
+        let client = RemoteClient::new(&BuildRequest::default(), output, contents, Cancel::new().unwrap()).unwrap();
         // A file that has begun can still continue.
         for number in (0..=ARRIVING_MAX).chain([0]) {
             let digest = format!("sha256:{number:064x}");

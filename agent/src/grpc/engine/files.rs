@@ -1,7 +1,6 @@
 //! Container file operations: copy in and out, export, and diff against the image.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -50,16 +49,8 @@ async fn handle(service: &NodeService, target: &Target) -> Result<Arc<Handle>, A
     .await
 }
 
-fn copy_error(name: &str, error: &CopyError) -> ApiError {
-    let code = match error {
-        CopyError::NotFound { .. } => ErrorCode::NotFound,
-        CopyError::NotADirectory { .. } | CopyError::Archive(_) | CopyError::Subpath { .. } | CopyError::Owner(_) => {
-            ErrorCode::Invalid
-        }
-        CopyError::Io { source, .. } if source.kind() == io::ErrorKind::ReadOnlyFilesystem => ErrorCode::Invalid,
-        CopyError::Handle(_) | CopyError::Io { .. } => ErrorCode::Internal,
-    };
-    ApiError::new(code, format!("container {name}"), error.to_string())
+fn copy_error(name: &str, error: CopyError) -> ApiError {
+    error.into_api_error(&format!("container {name}"))
 }
 
 /// Resolves a relative path against the root, as in Docker.
@@ -87,7 +78,7 @@ pub(super) async fn stat(service: &NodeService, request: CopyFromRequest) -> Res
     let handle = handle(service, &target).await?;
     let namespace = namespace_of(&request.container).unwrap_or_default().to_string();
     let found = blocking_in_turn("stat", &namespace, move || find(&handle, &request)).await;
-    let (_, stat) = found.map_err(|error| copy_error(&target.name, &error))?;
+    let (_, stat) = found.map_err(|error| copy_error(&target.name, error))?;
     Ok(api::PathStat {
         size_bytes: stat.size,
         mode: stat.mode,
@@ -103,16 +94,19 @@ pub(super) async fn copy_from(
     let permit = admit(service, &request.container)?;
     let target = service.target(&request.container).await?;
     let handle = handle(service, &target).await?;
+    let helpers = target.helpers();
     let name = target.name;
     let container = Arc::clone(&handle);
     let namespace = namespace_of(&request.container).unwrap_or_default().to_string();
     // Report a missing path before the stream starts.
     let found = blocking_in_turn("stat", &namespace, move || find(&container, &request)).await;
-    let (path, _) = found.map_err(|error| copy_error(&name, &error))?;
+    let (path, _) = found.map_err(|error| copy_error(&name, error))?;
     service.emit(target.id, "archive-path", &[]);
     Ok(send_bytes(move |sink| {
         let _permit = permit;
-        handle.copy_out(&path, sink).map_err(|error| copy_error(&name, &error))
+        handle
+            .copy_out(&helpers, &path, sink)
+            .map_err(|error| copy_error(&name, error))
     }))
 }
 
@@ -120,11 +114,12 @@ pub(super) async fn export(service: &NodeService, container: &str) -> Result<Res
     let permit = admit(service, container)?;
     let target = service.target(container).await?;
     let handle = handle(service, &target).await?;
+    let helpers = target.helpers();
     let name = target.name;
     service.emit(target.id, "export", &[]);
     Ok(send_bytes(move |sink| {
         let _permit = permit;
-        handle.export(sink).map_err(|error| copy_error(&name, &error))
+        handle.export(&helpers, sink).map_err(|error| copy_error(&name, error))
     }))
 }
 
@@ -148,8 +143,8 @@ pub(super) async fn copy_to(service: &NodeService, mut input: Streaming<CopyToIn
             allow_type_change: start.allows_type_change,
             detects_compression: start.detects_compression,
         };
-        let copied = handle.copy_in(&absolute(&start.path), source, options);
-        copied.map_err(|error| copy_error(&target.name, &error))
+        let copied = handle.copy_in(&target.helpers(), &absolute(&start.path), source, options);
+        copied.map_err(|error| copy_error(&target.name, error))
     };
     let (received, written) = receive_bytes(input, "copy", data, extract).await;
     // If the writer aborted, its error is more specific than the stream's.

@@ -1,10 +1,9 @@
-//! Reads and writes a backup repository in a process of its own, whose memory is limited.
+//! Reads and writes a backup repository in a [helper](gantry_helper) of the volume's namespace.
 //!
-//! An editor who controls a repository decides how large its snapshots, index and directories are once they are parsed. All repository
-//! processes of a node therefore share a cgroup, in which the kernel kills the largest. A process is root, because it reads and creates
-//! files of any owner, and leaves TLS, HTTP and decompression to workers of its own.
+//! An editor who controls a repository decides how large its snapshots, index and directories are once they are parsed.
 //!
-//! **Invariant:** the agent parses nothing of a repository, and holds at most one frame of each process.
+//! **Invariant:** the agent parses nothing of a repository.
+//! **Invariant:** while the users of a volume are frozen, no limit on the namespace's CPU time delays the helper.
 //! **Invariant:** the users of a volume are thawed even if the process is killed.
 //!
 //! # Example
@@ -13,34 +12,28 @@
 //! process asks for a freeze, reads what has changed, asks for the thaw, and replies with the snapshot. If the kernel kills it instead, its
 //! socket is closed and the call fails. The repository then has no new snapshot, and a lock that the node's next process deletes, as after a power cut.
 
-pub(crate) mod job;
-pub(crate) mod protocol;
+mod error;
+pub(crate) mod jobs;
+mod visible;
 
-use std::io;
-use std::os::fd::AsFd;
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use gantry_dialer::Dialer;
-use gantry_model::ErrorCode;
+use gantry_helper::{Call, Grant, Helper, Helpers, Job, Kind, Process, Setup};
 use gantry_model::volume_copy::Lineage;
+use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::internal::SnapshotList;
-use gantry_volume_backup::{Comparison, Coverage, Freeze, Keep, Snapshot};
-use gantry_worker::{Worker, frame};
-use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, poll};
+use gantry_volume_backup::{Comparison, Coverage, Error, Freeze, Keep, Snapshot};
 use prost::Message;
-use serde::Serialize;
+use serde_json::{Value, json};
+use tempfile::TempDir;
 
-use self::protocol::{ANSWER, CALL, CANCEL, Call, DONE, FAILED, JOB, QUESTION, Question, decode, encode};
-pub(super) use self::protocol::{History, IfMissing, Opening, RepositoryError};
-use crate::host::confinement::memory_limit;
-
-/// How soon a cancellation is passed on.
-const CANCEL_INTERVAL_MS: u8 = 20;
+pub(super) use self::error::RepositoryError;
+use self::jobs::{BackUp, Check, Compare, Find, Forget, List, Question, ReadHistory, Restore};
+pub(super) use self::jobs::{History, IfMissing, Open};
 
 /// For the calls that cannot be cancelled.
 static NEVER: AtomicBool = AtomicBool::new(false);
@@ -50,10 +43,32 @@ type Result<T> = std::result::Result<T, RepositoryError>;
 /// The snapshots of one volume in an open repository. All calls block. Dropping it kills the process.
 pub(super) struct RepositoryProcess {
     id: String,
-    channel: Mutex<UnixStream>,
+    helper: Mutex<Helper>,
     /// Has the policy for the connections of the process.
     dialer: Dialer,
-    _process: Worker,
+    /// For the unnamed files of the process. Only a full disk leaves it without one.
+    _temporary: Option<TempDir>,
+}
+
+/// What a job gets besides its own fields.
+struct Inputs<'a> {
+    grants: Vec<Grant>,
+    cancel: &'a AtomicBool,
+    writers: Option<&'a mut dyn Freeze>,
+}
+
+impl<'a> Inputs<'a> {
+    const fn new(grants: Vec<Grant>, cancel: &'a AtomicBool) -> Self {
+        Self {
+            grants,
+            cancel,
+            writers: None,
+        }
+    }
+
+    const fn none() -> Self {
+        Self::new(Vec::new(), &NEVER)
+    }
 }
 
 /// What [`RepositoryProcess::back_up`] saves.
@@ -68,15 +83,23 @@ pub(super) struct BackupSource<'a> {
 }
 
 impl RepositoryProcess {
-    pub(super) fn open(opening: &Opening, dialer: Dialer) -> Result<Self> {
-        let (process, channel) = Worker::start_with_environment(JOB)?;
+    pub(super) fn open(helpers: &Helpers, open: &Open, dialer: Dialer) -> Result<Self> {
+        let temporary = TempDir::with_prefix("gantry-backup-").ok();
+        let setup = Setup {
+            paths: visible::paths(
+                &open.location.parse()?,
+                open.if_missing,
+                temporary.as_ref().map(TempDir::path),
+            )?,
+            ..Setup::default()
+        };
         let mut repository = Self {
             id: String::new(),
-            channel: Mutex::new(channel),
+            helper: Mutex::new(helpers.start(Kind::Repository, &setup)?),
             dialer,
-            _process: process,
+            _temporary: temporary,
         };
-        repository.id = decode(&repository.call(opening, &NEVER, None)?)?;
+        repository.id = repository.call(open, Inputs::none())?;
         Ok(repository)
     }
 
@@ -87,18 +110,21 @@ impl RepositoryProcess {
 
     /// Lists the snapshots, oldest first.
     pub(super) fn list(&self) -> Result<SnapshotList> {
-        let encoded = self.call(&Call::List, &NEVER, None)?;
-        Ok(SnapshotList::decode(encoded.as_slice()).map_err(|_| frame::invalid())?)
+        let encoded = self.call(&List, Inputs::none())?;
+        SnapshotList::decode(encoded.0.as_slice()).map_err(|error| RepositoryError {
+            code: ErrorCode::Internal,
+            reason: format!("failed to decode the list of snapshots: {error}"),
+        })
     }
 
     /// Returns the snapshot that `selector` names: `latest`, or a prefix of its ID.
     pub(super) fn find(&self, selector: String) -> Result<Snapshot> {
-        Ok(decode(&self.call(&Call::Find { selector }, &NEVER, None)?)?)
+        self.call(&Find(selector), Inputs::none())
     }
 
     /// Compares the snapshots with the volume. `lineage` is `None` if the node does not have it.
     pub(super) fn history(&self, lineage: Option<Lineage>) -> Result<History> {
-        Ok(decode(&self.call(&Call::History { lineage }, &NEVER, None)?)?)
+        self.call(&ReadHistory(lineage), Inputs::none())
     }
 
     /// Saves a snapshot. `writers` must allow a thaw when they are not frozen.
@@ -108,27 +134,25 @@ impl RepositoryProcess {
         writers: &mut dyn Freeze,
         cancel: &AtomicBool,
     ) -> Result<Snapshot> {
-        let call = Call::BackUp {
-            root: source.root.into(),
-            scratch: source.scratch.into(),
+        let job = BackUp {
             tags: source.tags,
             lock_wait: source.lock_wait,
         };
-        let reply = self.call(&call, cancel, Some(&mut *writers));
+        let inputs = Inputs {
+            writers: Some(&mut *writers),
+            ..Inputs::new(vec![readable(source.root)?, writable(source.scratch)?], cancel)
+        };
+        let reply = self.call(&job, inputs);
         if reply.is_err() {
             // The process may have been killed during the freeze. The backup has failed whether that held or not.
             drop(writers.thaw());
         }
-        Ok(decode(&reply?)?)
+        reply
     }
 
     /// Restores a snapshot into an empty directory, which the caller must discard after an error.
     pub(super) fn restore(&self, snapshot: &Snapshot, into: &Path, cancel: &AtomicBool) -> Result<()> {
-        let call = Call::Restore {
-            snapshot: snapshot.clone(),
-            into: into.into(),
-        };
-        self.call(&call, cancel, None).map(drop)
+        self.call(&Restore(snapshot.clone()), Inputs::new(vec![writable(into)?], cancel))
     }
 
     /// Compares a restored copy with its snapshot and with the volume.
@@ -139,88 +163,69 @@ impl RepositoryProcess {
         volume: &Path,
         cancel: &AtomicBool,
     ) -> Result<Comparison> {
-        let call = Call::Compare {
-            snapshot: snapshot.clone(),
-            restored: restored.into(),
-            volume: volume.into(),
-        };
-        Ok(decode(&self.call(&call, cancel, None)?)?)
+        let grants = vec![readable(restored)?, readable(volume)?];
+        self.call(&Compare(snapshot.clone()), Inputs::new(grants, cancel))
     }
 
     /// Checks the snapshots, and describes the first damage.
     pub(super) fn check(&self, coverage: Coverage, cancel: &AtomicBool) -> Result<Option<String>> {
-        Ok(decode(&self.call(&Call::Check { coverage }, cancel, None)?)?)
+        self.call(&Check(coverage), Inputs::new(Vec::new(), cancel))
     }
 
     /// Deletes the snapshots with `tag` that `keep` does not select, and their data.
     pub(super) fn forget(&self, tag: String, keep: Keep) -> Result<()> {
-        self.call(&Call::Forget { tag, keep }, &NEVER, None).map(drop)
+        self.call(&Forget { tag, keep }, Inputs::none())
     }
 
-    /// Sends a call, answers the questions of the process, and returns the payload of its reply.
-    fn call(
+    fn call<J: Job>(&self, job: &J, mut inputs: Inputs<'_>) -> Result<J::Output> {
+        let is_cancelled = || inputs.cancel.load(Ordering::SeqCst);
+        let call = Call::with(inputs.grants)
+            .cancelled_by(&is_cancelled)
+            .answering(|question, process| self.answer(&question, process, &mut inputs.writers));
+        let mut helper = self.helper.lock().unwrap_or_else(PoisonError::into_inner);
+        Ok(helper.call(job, call)?)
+    }
+
+    fn answer(
         &self,
-        call: &impl Serialize,
-        cancel: &AtomicBool,
-        mut writers: Option<&mut dyn Freeze>,
-    ) -> Result<Vec<u8>> {
-        let channel = self.channel.lock().unwrap_or_else(PoisonError::into_inner);
-        frame::write(&*channel, CALL, &encode(call)).map_err(lost)?;
-        let mut has_cancelled = false;
-        loop {
-            if !has_cancelled && cancel.load(Ordering::SeqCst) {
-                frame::write(&*channel, CANCEL, &[]).map_err(lost)?;
-                has_cancelled = true;
-            }
-            if !becomes_readable(&channel)? {
-                continue;
-            }
-            match frame::read(&*channel).map_err(lost)? {
-                (QUESTION, question) => {
-                    let answer = self.answer(&decode(&question)?, &mut writers)?;
-                    frame::write(&*channel, ANSWER, &answer).map_err(lost)?;
-                }
-                (DONE, reply) => return Ok(reply),
-                (FAILED, error) => return Err(decode(&error)?),
-                _ => return Err(frame::invalid().into()),
-            }
-        }
-    }
-
-    fn answer(&self, question: &Question, writers: &mut Option<&mut dyn Freeze>) -> io::Result<Vec<u8>> {
+        question: &Question,
+        process: &mut Process,
+        writers: &mut Option<&mut dyn Freeze>,
+    ) -> std::result::Result<Value, ApiError> {
+        let failed = |error: &dyn std::error::Error| ApiError::conflict("", error.to_string());
         match (question, writers) {
-            (Question::AddressPolicy, _) => Ok(encode(&self.dialer.policy())),
-            (Question::HasWriters, Some(writers)) => Ok(encode(&writers.has_writers())),
-            (Question::Freeze, Some(writers)) => Ok(encode_failure(writers.freeze())),
-            (Question::Thaw, Some(writers)) => Ok(encode_failure(writers.thaw())),
-            (Question::HasWriters | Question::Freeze | Question::Thaw, None) => Err(frame::invalid()),
+            (Question::AddressPolicy, _) => return Ok(json!(self.dialer.policy())),
+            (Question::HasWriters, Some(writers)) => return Ok(json!(writers.has_writers())),
+            // Moving a process takes milliseconds, so both moves are outside the freeze.
+            (Question::Freeze, Some(writers)) => {
+                process.unthrottle().map_err(|error| failed(&error))?;
+                writers.freeze().map_err(|error| failed(&error))?;
+            }
+            (Question::Thaw, Some(writers)) => {
+                let thawed = writers.thaw();
+                process.throttle().map_err(|error| failed(&error))?;
+                thawed.map_err(|error| failed(&error))?;
+            }
+            (Question::HasWriters | Question::Freeze | Question::Thaw, None) => {
+                return Err(ApiError::internal("", "this job has no volume"));
+            }
         }
+        Ok(Value::Null)
     }
 }
 
-fn encode_failure(result: io::Result<()>) -> Vec<u8> {
-    encode(&result.err().map(|error| error.to_string()))
+fn readable(directory: &Path) -> std::result::Result<Grant, Error> {
+    Grant::read_only_directory(directory).map_err(failed_to_open(directory))
 }
 
-/// Waits up to [`CANCEL_INTERVAL_MS`] for a frame, or for the socket to be closed.
-fn becomes_readable(channel: &UnixStream) -> io::Result<bool> {
-    match poll(
-        &mut [PollFd::new(channel.as_fd(), PollFlags::POLLIN)],
-        CANCEL_INTERVAL_MS,
-    ) {
-        Ok(ready) => Ok(ready > 0),
-        Err(Errno::EINTR) => Ok(false),
-        Err(error) => Err(error.into()),
-    }
+fn writable(directory: &Path) -> std::result::Result<Grant, Error> {
+    Grant::directory(directory).map_err(failed_to_open(directory))
 }
 
-/// Explains an error of the socket.
-fn lost(error: io::Error) -> RepositoryError {
-    RepositoryError {
-        code: ErrorCode::Conflict,
-        reason: format!(
-            "{error}. The backups and restores of this node share {}: try again, or use a node with more memory",
-            memory_limit()
-        ),
+fn failed_to_open(path: &Path) -> impl FnOnce(std::io::Error) -> Error {
+    |cause| Error::Io {
+        action: "open",
+        path: path.into(),
+        cause,
     }
 }

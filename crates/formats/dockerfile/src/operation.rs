@@ -244,7 +244,7 @@ pub struct Copy {
 }
 
 /// A here-document that becomes a file.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InlineFile {
     /// File name.
     pub name: String,
@@ -318,7 +318,7 @@ pub struct CreateDir {
 }
 
 /// `--chmod`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Chmod {
     /// `0755`.
     Octal(u32),

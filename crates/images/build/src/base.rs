@@ -84,7 +84,7 @@ impl BuildJob<'_> {
         self.graph.budget().charge_copy(&document)?;
         Ok(BaseImage {
             digest,
-            top: TopLayer(config.store.top_layer(digest)?),
+            top: TopLayer(self.store.top_layer(digest)?),
             document,
         })
     }

@@ -7,7 +7,7 @@ use gantry_dockerfile::{
     Base, Budget, Config, Diagnostic, Graph, History, Inherited, Input, Mount, Operation, PlanOptions, Platform,
     ResolvedStage, Source, Stage, StageId, parse, plan,
 };
-use gantry_image_store::{HistoryEntry, UpperLayer, rfc3339};
+use gantry_image_store::{HistoryEntry, Store, UpperLayer, rfc3339};
 use gantry_model::build::{BuildEvent, BuildOutputKind, BuildRequest, BuildResult, MAIN_CONTEXT};
 use gantry_model::{ApiError, Cause, DurationMs, Timestamp};
 
@@ -20,6 +20,7 @@ use crate::cache_import::ImportedCache;
 use crate::cancel::Cancel;
 use crate::client::Client;
 use crate::error::{BuildError, Result};
+use crate::layout::LayoutAccess;
 use crate::result;
 use crate::work::{BuildJob, SharedState, StepIds, TopLayer};
 
@@ -89,7 +90,8 @@ impl Builder {
     ) -> std::result::Result<BuildResult, BuildFailure> {
         check(request)?;
         let exports = CacheExports::of(request)?;
-        let allowance = Allowance::new(self.memory(request), cancel.clone());
+        let store = self.store_for(request, cancel.clone());
+        let allowance = Allowance::new(self.memory.of(request.namespace()), cancel.clone());
         let budget = allowance.budget();
         let graphs = platforms(request)?
             .into_iter()
@@ -97,17 +99,20 @@ impl Builder {
             .collect::<std::result::Result<Vec<_>, _>>()?;
         // The warnings are the same for all platforms.
         warn(&*client, graphs.first().map_or(&[], |graph| &graph.warnings));
-        let lease = self
-            .config
-            .store
-            .lease_in_memory(LEASE)
-            .with_meter(allowance.layer_meter());
+        let lease = store.lease_in_memory(LEASE);
+        let access = LayoutAccess {
+            store: &store,
+            lease: &lease,
+            client: &*client,
+            contents: self.contents(request),
+        };
         let imported = if request.spec.no_cache {
             ImportedCache::default()
         } else {
-            ImportedCache::of(self, request, &*client, (&lease, &allowance))?
+            ImportedCache::of(self, request, &access, &allowance)?
         };
         let shared = SharedState {
+            store,
             lease,
             imported,
             allowance,
@@ -120,6 +125,13 @@ impl Builder {
         }
         Ok(result::finish(&built, &exports)?)
     }
+
+    /// Returns the store with the helpers for one build.
+    fn store_for(&self, request: &BuildRequest, cancel: Cancel) -> Store {
+        let store = &self.config.store;
+        let helpers = store.helpers().for_namespace(request.namespace());
+        store.with_helpers(helpers.for_operation(move || cancel.is_set()))
+    }
 }
 
 fn build_one(work: BuildJob<'_>) -> std::result::Result<BuiltTarget<'_>, BuildFailure> {
@@ -130,7 +142,6 @@ fn build_one(work: BuildJob<'_>) -> std::result::Result<BuiltTarget<'_>, BuildFa
         .map(|stage| stage.resolved.config.clone())
         .unwrap_or_default();
     let stages = execute(&work, stages)?;
-    work.release_contexts();
     let Some(finished) = stages.get(&target).cloned() else {
         return Err(BuildError::rejected("the target was not built", "").into());
     };
@@ -354,7 +365,7 @@ fn resolve_stage(
 fn base_config(work: &BuildJob<'_>, stage: &Stage, reference: &gantry_model::ImageReference) -> Result<Config> {
     let step = work.announce(&base_title(work, stage, reference), Some(stage.span.line));
     work.started(step);
-    let is_present = work.builder.config.store.resolve(reference).is_some() && !work.request.spec.pull;
+    let is_present = work.store.resolve(reference).is_some() && !work.request.spec.pull;
     let image = work
         .image_for(reference, &stage.platform, Some(step))
         .inspect_err(|error| work.failed(step, error))?;
@@ -430,7 +441,7 @@ fn execute_stage(
             None => None,
             Some(number) => {
                 let outcome = work.step(*number, (found, step), finished.top).map_err(|error| {
-                    let error = work.allowance.root_cause(error);
+                    let error = work.cancel.root_cause(error);
                     work.failed(*number, &error);
                     BuildFailure {
                         error,
@@ -509,7 +520,7 @@ fn start(
 
 /// Commits a directory context as the stage's base layer.
 fn dir_base(work: &BuildJob<'_>, name: &str, mut finished: CompletedStage) -> Result<CompletedStage> {
-    let store = &work.builder.config.store;
+    let store = work.store;
     let workspace = store.workspace();
     let dirs = work.source_dirs(&Source::Named(name.to_string()), "/", &workspace)?;
     let Some(upper) = dirs.first() else {

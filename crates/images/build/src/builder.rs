@@ -22,7 +22,7 @@ use gantry_image_store::Store;
 use gantry_model::build::BuildRequest;
 use gantry_model::{Digest, DurationMs};
 
-use crate::allowance::{MemoryPool, MemoryPools};
+use crate::allowance::MemoryPools;
 use crate::cache::{Cache, CacheRecord};
 use crate::cache_mounts::CacheMounts;
 use crate::client::{BaseImages, Networks, UserRanges};
@@ -30,7 +30,6 @@ use crate::contents::Contents;
 use crate::error::{BuildError, Result};
 use crate::overlay;
 use crate::permits::Permits;
-use crate::quota::QuotaGroups;
 
 /// Context files may use at most 1/20 of the disk. Evicted files are simply transferred again.
 const CONTENTS_SHARE: u64 = 20;
@@ -42,7 +41,7 @@ pub struct BuilderConfig {
     pub dir: PathBuf,
     /// Directory on an in-memory file system, for secrets and sockets that must never reach a disk.
     pub run_dir: PathBuf,
-    /// Store for layers and images.
+    /// Store for layers and images. Builds also get their helpers from it.
     pub store: Arc<Store>,
     /// Provider of base images.
     pub images: Arc<dyn BaseImages>,
@@ -81,10 +80,9 @@ pub struct Builder {
     pub(crate) config: BuilderConfig,
     pub(crate) cache: Cache,
     contents: Contents,
-    memory: MemoryPools,
+    pub(crate) memory: MemoryPools,
     pub(crate) cache_mounts: CacheMounts,
     pub(crate) permits: Permits,
-    pub(crate) quotas: QuotaGroups,
 }
 
 /// Disk usage of the builder.
@@ -128,7 +126,6 @@ impl Builder {
                     .or_else(|| std::thread::available_parallelism().ok().map(Into::into))
                     .unwrap_or(1),
             ),
-            quotas: QuotaGroups::default(),
             config,
         };
         builder.cache.publish_roots(&builder.config.store)?;
@@ -139,12 +136,6 @@ impl Builder {
     #[must_use]
     pub fn contents(&self, request: &BuildRequest) -> Arc<Contents> {
         Arc::new(self.contents.of_namespace(request.namespace()))
-    }
-
-    /// Returns the memory that a build shares with the others of its namespace.
-    #[must_use]
-    pub fn memory(&self, request: &BuildRequest) -> MemoryPool {
-        self.memory.of(request.namespace())
     }
 
     /// Returns the builder's disk usage.

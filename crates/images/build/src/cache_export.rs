@@ -101,7 +101,7 @@ impl CacheExports {
 }
 
 fn export_to(work: &BuildJob<'_>, target: &ExportTarget, stages: &[&CompletedStage]) -> Result<Option<String>> {
-    let store = &work.builder.config.store;
+    let store = work.store;
     let mut images = Vec::new();
     for stage in stages.iter().filter(|stage| !stage.steps.is_empty()) {
         work.cancel.check()?;

@@ -17,9 +17,10 @@ use serde::{Deserialize, Serialize};
 use crate::allowance::Allowance;
 use crate::builder::Builder;
 use crate::cache::{CacheRecord, description_of};
-use crate::client::{CacheRequest, Client};
+use crate::cancel::Cancel;
+use crate::client::CacheRequest;
 use crate::error::{BuildError, Result};
-use crate::layout::Layout;
+use crate::layout::{Layout, LayoutAccess};
 
 /// A cache entry as stored in the annotation.
 #[derive(Debug, Serialize, Deserialize)]
@@ -48,8 +49,8 @@ impl ImportedCache {
     pub(crate) fn of(
         builder: &Builder,
         request: &BuildRequest,
-        client: &dyn Client,
-        (lease, allowance): (&Lease, &Allowance),
+        access: &LayoutAccess<'_>,
+        allowance: &Allowance,
     ) -> Result<Self> {
         let mut imported = Self {
             budget: allowance.budget(),
@@ -61,16 +62,16 @@ impl ImportedCache {
                 BuildCache::Inline => continue,
                 BuildCache::Registry { reference, .. } => {
                     let reference = parse_reference(reference)?;
-                    let result = imported.import_registry(builder, request, &reference, lease);
+                    let result = imported.import_registry(builder, request, &reference, access.lease);
                     (reference.familiar(), result)
                 }
                 BuildCache::Local { dir, .. } => (
                     dir.clone(),
-                    imported.import_dir(builder, request, client, (lease, allowance), dir),
+                    imported.import_dir(builder, access, allowance.cancel(), dir),
                 ),
             };
             if let Err(error) = result {
-                client.event(BuildEvent::Warning {
+                access.client.event(BuildEvent::Warning {
                     rule: String::new(),
                     message: format!("failed to import cache from {name}: {error}"),
                     line: 0,
@@ -108,19 +109,12 @@ impl ImportedCache {
     }
 
     /// Imports a cache from a client directory. Its images stay untagged until disk space is needed.
-    fn import_dir(
-        &mut self,
-        builder: &Builder,
-        request: &BuildRequest,
-        client: &dyn Client,
-        (lease, allowance): (&Lease, &Allowance),
-        dir: &str,
-    ) -> Result<()> {
-        let layout = Layout::open(builder, request, client, (lease, allowance), &cache_context(dir))?;
+    fn import_dir(&mut self, builder: &Builder, access: &LayoutAccess<'_>, cancel: &Cancel, dir: &str) -> Result<()> {
+        let layout = Layout::open(access, &cache_context(dir))?;
         for listed in layout.manifests()? {
             layout.import(listed.digest, None)?;
             for image in builder.config.store.images_below(listed.digest) {
-                allowance.cancel().check()?;
+                cancel.check()?;
                 self.add(builder, image)?;
             }
         }

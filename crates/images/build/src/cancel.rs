@@ -56,6 +56,12 @@ impl Cancel {
         }
     }
 
+    /// Returns the cancellation if that has caused the error, by killing a helper.
+    pub(crate) fn root_cause(&self, error: BuildError) -> BuildError {
+        let is_of_helper = matches!(error, BuildError::Image(_) | BuildError::Provider(_));
+        self.check().err().filter(|_| is_of_helper).unwrap_or(error)
+    }
+
     /// Waits until `poll` returns a value. It is called again whenever `changed` is notified.
     pub(crate) fn wait_for<S, T>(
         &self,

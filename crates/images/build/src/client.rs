@@ -7,8 +7,10 @@ use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 
 use gantry_dockerfile::Platform;
-use gantry_model::build::{BuildEvent, BuildLimits, ContextEntry, RegistryAuth};
+use gantry_model::build::{BuildEvent, BuildLimits, RegistryAuth};
 use gantry_model::{ApiError, Digest, ImageReference, Name};
+
+use crate::listings::Listing;
 
 /// The client side of a build.
 pub trait Client: Send + Sync {
@@ -19,7 +21,7 @@ pub trait Client: Send + Sync {
     ///
     /// # Errors
     /// Returns an error if the client disconnected or has no such context.
-    fn entries(&self, context: &str, paths: &[String]) -> Result<Vec<ContextEntry>, ApiError>;
+    fn entries(&self, context: &str, paths: &[String]) -> Result<Listing, ApiError>;
 
     /// Requests file contents and waits until all are in [`crate::Contents`].
     ///

@@ -11,7 +11,9 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use gantry_env::Env;
+use gantry_helper::Grant;
 use gantry_model::{Digest, DurationMs, Name};
+use gantry_sys::path::proc_path;
 use sha2::{Digest as _, Sha256};
 
 use crate::error::{BuildError, Result};
@@ -25,6 +27,8 @@ pub struct Contents {
     dir: PathBuf,
     /// The namespace whose files these are; `None` for those of the builds without one.
     namespace: Option<Name>,
+    /// In a helper, the descriptor that `dir` names.
+    _grant: Option<File>,
 }
 
 /// A file being received.
@@ -47,6 +51,7 @@ impl Contents {
         let contents = Self {
             dir: dir.to_path_buf(),
             namespace: None,
+            _grant: None,
         };
         // Remove transfers interrupted by a crash.
         for entry in fs::read_dir(dir).map_err(BuildError::io("list", dir))? {
@@ -60,8 +65,36 @@ impl Contents {
 
     /// Returns the part of the store that a namespace uses. Sizes and eviction cover all parts.
     pub(crate) fn of_namespace(&self, namespace: Option<Name>) -> Self {
-        let dir = self.dir.clone();
-        Self { dir, namespace }
+        Self {
+            dir: self.dir.clone(),
+            namespace,
+            _grant: None,
+        }
+    }
+
+    pub(crate) const fn namespace(&self) -> Option<&Name> {
+        self.namespace.as_ref()
+    }
+
+    /// Returns the directory for a helper, which opens it with [`Self::granted`].
+    pub(crate) fn grant(&self) -> Result<Grant> {
+        Grant::directory(&self.dir).map_err(BuildError::io("open", &self.dir))
+    }
+
+    pub(crate) fn granted(dir: File, namespace: Option<Name>) -> Self {
+        Self {
+            dir: proc_path(&dir),
+            namespace,
+            _grant: Some(dir),
+        }
+    }
+
+    /// Creates a file that is deleted when it is closed.
+    pub(crate) fn create_unnamed(&self, env: &dyn Env) -> Result<File> {
+        let path = self.dir.join(format!("{:016x}.new", env.random_u64()));
+        let file = File::create_new(&path).map_err(BuildError::io("create", &path))?;
+        remove(&path)?;
+        Ok(file)
     }
 
     fn path(&self, digest: Digest) -> PathBuf {

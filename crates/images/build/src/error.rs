@@ -43,6 +43,8 @@ pub enum BuildError {
         code: i32,
         /// Whether it was killed by the OOM killer.
         oom_killed: bool,
+        /// How to give it more memory; may be empty.
+        hint: String,
     },
     /// A source of an instruction does not exist.
     #[error("{path:?}: not found in {location}")]
@@ -110,6 +112,9 @@ pub enum BuildError {
     /// An error from the provider of images, networks or contexts. Its hint is reported separately.
     #[error("{}: {}", .0.object, .0.reason)]
     Provider(#[from] ApiError),
+    /// A helper has reported one of the other errors. It has no object.
+    #[error("{}", .0.reason)]
+    Job(ApiError),
     /// The build was cancelled, such as by a client disconnect.
     #[error("the build was cancelled")]
     Cancelled,
@@ -155,6 +160,7 @@ impl BuildError {
             Self::Io { source, .. } if is_full(source) => ErrorCode::Exhausted,
             Self::Io { .. } | Self::Launch(_) | Self::Monitor(_) => ErrorCode::Internal,
             Self::Image(_) | Self::Provider(_) | Self::Dockerfile(_) => ErrorCode::Internal,
+            Self::Job(error) => error.code,
             Self::NotFound { .. } => ErrorCode::NotFound,
             Self::Command { .. }
             | Self::Destination { .. }
@@ -168,13 +174,15 @@ impl BuildError {
         }
     }
 
-    fn hint(&self) -> &'static str {
+    fn hint(&self) -> &str {
         match self {
             Self::Io { source, .. } if is_full(source) => "free space on the node, such as with `gantry image prune`",
             Self::NotFound { .. } => "check the path, and that .dockerignore does not exclude it",
             Self::NotProvided { kind: "secret", .. } => "pass it with --secret",
             Self::NotProvided { .. } => "pass it with --ssh",
             Self::Rejected { hint, .. } => hint,
+            Self::Command { hint, .. } => hint,
+            Self::Job(error) => &error.hint,
             _ => "",
         }
     }
@@ -187,7 +195,7 @@ impl BuildError {
             Self::Dockerfile(diagnostic) => diagnostic.to_api_error(object),
             Self::Image(error) => {
                 let inner = ApiError::from(error);
-                ApiError::new(inner.code, object, inner.to_string())
+                ApiError::new(inner.code, object, format!("{}: {}", inner.object, inner.reason)).hint(inner.hint)
             }
             error => ApiError::new(error.code(), object, error.to_string()).hint(error.hint()),
         }

@@ -7,18 +7,18 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use gantry_image_store::limits::{DOCUMENT_BYTES_MAX, INDEX_DEPTH_MAX};
 use gantry_image_store::{Descriptor, GcNode, Lease, ManifestInfo, Platform, Store};
 use gantry_model::{Digest, ImageReference};
 
-use crate::allowance::Allowance;
-use crate::builder::Builder;
 use crate::client::Client;
-use crate::contents::digest_of;
+use crate::contents::Contents;
 use crate::error::{BuildError, Result};
-use crate::tree::{ContextTree, Tree};
+use crate::jobs::{FetchFile, JobRunner, SourceTree};
+use crate::listings::Listing;
+use crate::tree::describe_context;
 
 const INDEX: &str = "index.json";
 /// Annotation that holds an image's tag or full name.
@@ -27,44 +27,41 @@ const DEFAULT_TAG: &str = "latest";
 /// Maximum manifests that a namespace imports for one image, of which each rewrites the catalog: four for each of 16 platforms.
 const NAMESPACE_MANIFESTS_MAX: usize = 64;
 
+/// What a build needs to read its client's layouts.
+pub(crate) struct LayoutAccess<'a> {
+    pub(crate) store: &'a Store,
+    pub(crate) lease: &'a Lease,
+    pub(crate) client: &'a dyn Client,
+    pub(crate) contents: Arc<Contents>,
+}
+
 /// An OCI image layout on the client.
 pub(crate) struct Layout<'a> {
-    tree: ContextTree,
-    client: &'a dyn Client,
-    store: &'a Store,
-    lease: &'a Lease,
+    access: &'a LayoutAccess<'a>,
+    listing: Listing,
     /// Whether stored blobs must be in the layout too, because the build may not use all images of the store.
     requires_all_blobs: bool,
 }
 
 impl<'a> Layout<'a> {
     /// Opens the layout announced as the given context.
-    pub(crate) fn open(
-        builder: &'a Builder,
-        request: &gantry_model::build::BuildRequest,
-        client: &'a dyn Client,
-        (lease, allowance): (&'a Lease, &Allowance),
-        context: &str,
-    ) -> Result<Self> {
-        let entries = client.entries(context, &[])?;
+    pub(crate) fn open(access: &'a LayoutAccess<'a>, context: &str) -> Result<Self> {
         Ok(Self {
-            tree: ContextTree::new(context, entries, builder.contents(request), allowance)?,
-            client,
-            store: &builder.config.store,
-            lease,
-            requires_all_blobs: request.namespace().is_some(),
+            access,
+            listing: access.client.entries(context, &[])?,
+            requires_all_blobs: access.contents.namespace().is_some(),
         })
     }
 
     /// Returns the descriptors in `index.json`.
     pub(crate) fn manifests(&self) -> Result<Vec<Descriptor>> {
-        if self.tree.node(Path::new(INDEX))?.is_none() {
+        if self.fetch(INDEX)?.is_none() {
             return Err(BuildError::rejected(
                 "the directory is not an OCI image layout: index.json not found",
                 "create one with `gantry image save --oci` and tar, or `skopeo copy … oci:DIR`",
             ));
         }
-        Ok(ManifestInfo::parse(&self.document(Path::new(INDEX))?)?.manifests)
+        Ok(ManifestInfo::parse(&self.document(INDEX)?)?.manifests)
     }
 
     /// Finds the image or index with the given tag or digest. Defaults to the only entry, or to `latest`.
@@ -105,7 +102,6 @@ impl<'a> Layout<'a> {
         depth: usize,
         supplied: &mut BTreeSet<Digest>,
     ) -> Result<()> {
-        self.tree.allowance().cancel().check()?;
         supplied.insert(target);
         if self.requires_all_blobs && supplied.len() > NAMESPACE_MANIFESTS_MAX {
             return Err(BuildError::rejected(
@@ -113,33 +109,33 @@ impl<'a> Layout<'a> {
                 "copy only the platforms that the build needs into the layout",
             ));
         }
-        self.lease.retain(GcNode::Manifest(target))?;
+        self.access.lease.retain(GcNode::Manifest(target))?;
         let bytes = self.document(&blob_path(target))?;
         let info = ManifestInfo::parse(&bytes)?;
         for listed in &info.manifests {
-            let is_present = self.tree.node(&blob_path(listed.digest))?.is_some();
-            if depth > 0 && is_present && !supplied.contains(&listed.digest) && matches_platform(listed, platforms) {
+            let is_wanted = depth > 0 && !supplied.contains(&listed.digest) && matches_platform(listed, platforms);
+            if is_wanted && self.fetch(&blob_path(listed.digest))?.is_some() {
                 self.import_recursive(listed.digest, platforms, depth - 1, supplied)?;
             }
         }
         for blob in info.blobs() {
-            self.lease.retain(GcNode::Blob(blob.digest))?;
+            self.access.lease.retain(GcNode::Blob(blob.digest))?;
             if self.requires_all_blobs {
                 self.check_blob(blob.digest)?;
             }
-            if self.store.blob_size(blob.digest).is_none() {
-                self.store.put_blob(&blob, self.file(&blob_path(blob.digest))?)?;
+            if self.access.store.blob_size(blob.digest).is_none() {
+                self.access.store.put_blob(&blob, self.file(&blob_path(blob.digest))?)?;
             }
         }
-        self.store.put_manifest(self.lease, &bytes, Some(target))?;
+        self.access
+            .store
+            .put_manifest(self.access.lease, &bytes, Some(target))?;
         Ok(())
     }
 
     /// Checks that the layout has the content of a blob.
     fn check_blob(&self, expected: Digest) -> Result<()> {
-        let path = blob_path(expected);
-        let found =
-            digest_of(self.tree.allowance().reader(self.file(&path)?)).map_err(BuildError::io("read", &path))?;
+        let found = self.require(&blob_path(expected))?;
         if found == expected {
             return Ok(());
         }
@@ -150,7 +146,7 @@ impl<'a> Layout<'a> {
         })
     }
 
-    fn document(&self, path: &Path) -> Result<Vec<u8>> {
+    fn document(&self, path: &str) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         // Read one byte past the limit to detect oversized documents.
         let mut file = self.file(path)?.take(DOCUMENT_BYTES_MAX + 1);
@@ -158,24 +154,38 @@ impl<'a> Layout<'a> {
         Ok(bytes)
     }
 
-    fn file(&self, path: &Path) -> Result<File> {
-        if self.tree.node(path)?.is_none() {
-            return Err(BuildError::NotFound {
-                path: path.display().to_string(),
-                location: self.tree.description(),
-            });
-        }
-        let mut wanted = BTreeSet::new();
-        self.tree.collect_missing(path, &mut wanted)?;
-        if !wanted.is_empty() {
-            self.client.fetch(&Vec::from_iter(wanted))?;
-        }
-        self.tree.open(path)
+    fn file(&self, path: &str) -> Result<File> {
+        self.access.contents.open_content(self.require(path)?)
+    }
+
+    fn require(&self, path: &str) -> Result<Digest> {
+        self.fetch(path)?.ok_or_else(|| BuildError::NotFound {
+            path: path.to_string(),
+            location: describe_context(&self.listing.key.context),
+        })
+    }
+
+    /// Returns the verified digest of a file, which the node then has, or `None` if the layout has no such file.
+    fn fetch(&self, path: &str) -> Result<Option<Digest>> {
+        let tree = SourceTree::Context {
+            listing: self.listing.clone(),
+            contents: Arc::clone(&self.access.contents),
+        };
+        let tree = tree.with_files()?;
+        let job = FetchFile {
+            tree: tree.spec,
+            path: path.to_string(),
+        };
+        let jobs = JobRunner {
+            helpers: self.access.store.helpers(),
+            client: self.access.client,
+        };
+        jobs.run(&job, tree.grants)
     }
 }
 
-fn blob_path(digest: Digest) -> PathBuf {
-    Path::new("blobs/sha256").join(digest.hex())
+fn blob_path(digest: Digest) -> String {
+    format!("blobs/sha256/{}", digest.hex())
 }
 
 fn matches_platform(listed: &Descriptor, platforms: Option<&[Platform]>) -> bool {

@@ -2,8 +2,8 @@
 //!
 //! [`Builder::build`] plans the build (`gantry-dockerfile`), fetches base images and builds the stages concurrently.
 //! Each step has a content-based key, which the cache maps to a previously built layer. On a cache miss, commands run
-//! in containers (`gantry-runtime`) and other steps run in-process on a mounted view of the layers. A step's changes
-//! become a layer in the store (`gantry-image-store`).
+//! in containers (`gantry-runtime`) and other steps in a helper (`gantry-helper`), on a mounted view of the layers. A step's
+//! changes become a layer in the store (`gantry-image-store`).
 //!
 //! **Invariant:** only stages that the target needs are built, and context files are requested only when a step needs
 //! them and the node does not have them.
@@ -28,24 +28,41 @@ mod contents;
 mod copy;
 mod emulation;
 mod error;
+mod file_steps;
 mod git;
+mod jobs;
 mod layout;
+mod listings;
 mod orphans;
 mod overlay;
 mod permits;
 mod provenance;
-mod quota;
 mod result;
 mod run;
 mod step;
 mod tree;
 mod work;
 
-pub use allowance::{MemoryPool, Reservation};
 pub use builder::{Builder, BuilderConfig, PrunedCache, Usage};
 pub use cache::{CacheRecord, ROOTS};
 pub use cancel::Cancel;
 pub use client::{BaseImageRequest, BaseImages, CacheRequest, Client, NetworkAttachment, Networks, UserRanges};
 pub use contents::{Contents, Incoming};
 pub use error::{BuildError, Result};
+pub use listings::{Listing, Listings};
 pub use orphans::remove_orphans;
+
+use gantry_helper::Handler;
+
+/// The jobs that builds send to their helpers.
+pub const JOBS: &[Handler] = &[
+    Handler::of::<jobs::DigestFiles>(),
+    Handler::of::<jobs::DigestTree>(),
+    Handler::of::<jobs::FetchFile>(),
+    Handler::of::<jobs::PackTree>(),
+    Handler::of::<jobs::ResolvePath>(),
+    Handler::of::<jobs::CopyPart>(),
+    Handler::of::<jobs::LookUpOwner>(),
+    Handler::of::<jobs::WriteFiles>(),
+    Handler::of::<run::RemoveStubs>(),
+];

@@ -1,14 +1,14 @@
-//! Overlayfs mounts that the builder reads and writes directly, outside any container.
+//! Overlayfs mounts that helpers read and write directly, outside any container.
 //!
 //! A [`View`] is mounted in the private mount namespace of a short-lived thread and kept alive only by a descriptor of
 //! its root. It never appears in the node's mount table and cannot leak after a crash. Bind mounts for containers need
 //! a mount on the node: [`Mounted`], which [`clear`] unmounts after a crash.
 
-use std::fs;
+use std::fs::{self, File};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
+use gantry_helper::Grant;
 use gantry_sys::mount::mount_overlay;
 use gantry_sys::path::proc_path;
 use nix::fcntl::{OFlag, open};
@@ -28,9 +28,9 @@ pub(crate) struct Layers {
 }
 
 /// A layered tree, accessed through a descriptor of its root.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(crate) struct View {
-    root: Arc<OwnedFd>,
+    root: OwnedFd,
 }
 
 impl View {
@@ -51,15 +51,30 @@ impl View {
             Ok(root) => root?,
             Err(panic) => std::panic::resume_unwind(panic),
         };
-        Ok(Self { root: Arc::new(root) })
+        Ok(Self { root })
     }
 
     /// Opens a plain directory as a view.
     pub(crate) fn dir(path: &Path) -> Result<Self> {
-        Ok(Self {
-            root: Arc::new(open_dir(path)?),
-        })
+        Ok(Self { root: open_dir(path)? })
     }
+
+    /// Grants a view of [`Self::open`], which is attached to no other mount.
+    pub(crate) fn grant(&self) -> Result<Grant> {
+        let root = self.root.try_clone().map_err(BuildError::io("open", "/"))?;
+        Ok(Grant::descriptor(root))
+    }
+}
+
+impl From<File> for View {
+    fn from(root: File) -> Self {
+        Self { root: root.into() }
+    }
+}
+
+/// Grants a plain directory.
+pub(crate) fn grant_dir(path: &Path) -> Result<Grant> {
+    Grant::directory(path).map_err(BuildError::io("open", path))
 }
 
 impl AsFd for View {
@@ -85,10 +100,6 @@ impl Mounted {
 
     pub(crate) fn path(&self) -> &Path {
         &self.point
-    }
-
-    pub(crate) fn view(&self) -> Result<View> {
-        View::dir(&self.point)
     }
 }
 
@@ -187,6 +198,8 @@ mod tests {
         let flags = OFlag::O_CREAT | OFlag::O_WRONLY;
         open_in_root(&view, Path::new("new"), flags, Mode::from_bits_truncate(0o644)).expect("writes");
         assert!(upper.join("new").exists());
+        let above = proc_path(&view).join("../low");
+        assert!(!above.exists(), "a helper cannot leave the view");
         let mounts = fs::read_to_string("/proc/self/mountinfo").expect("mounts");
         assert!(!mounts.contains(&point.display().to_string()));
         assert_eq!(fs::read_dir(&point).expect("directory").count(), 0);

@@ -33,7 +33,7 @@ pub(crate) fn write(work: &BuildJob<'_>, image: Digest, names: &BTreeSet<ImageRe
         "predicate": predicate(work.request, materials(work)),
     });
     let statement = serde_json::to_vec(&statement).expect("statement serializes to JSON");
-    let store = &work.builder.config.store;
+    let store = work.store;
     Ok(store.write_attestation(work.lease, PREDICATE, &statement)?)
 }
 

@@ -2,11 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::iter::once;
 
-use gantry_archive::{Entry, Kind, TarWriter};
 use gantry_dockerfile::Platform;
+use gantry_helper::with_output;
 use gantry_image_store::{ConfigDocument, Format, HistoryEntry, ImageDraft, ImageInfo, IndexDraft, rfc3339};
 use gantry_model::build::{BuildOutputKind, BuildResult};
 use gantry_model::spec::Provenance;
@@ -17,8 +16,8 @@ use crate::built::{BuiltTarget, CompletedStage};
 use crate::cache_export::{CacheExports, annotations};
 use crate::client::Sink;
 use crate::error::{BuildError, Result};
+use crate::jobs::{PackTree, SourceTree};
 use crate::provenance;
-use crate::tree::{NodeKind, RootTree, Tree, Visit, Walk};
 use crate::work::BuildJob;
 
 /// Writes the image, or an index for a multi-platform build, and sends the requested outputs.
@@ -30,7 +29,7 @@ pub(crate) fn finish(built: &[BuiltTarget<'_>], exports: &CacheExports) -> Resul
     work.cancel.check()?;
     let step = work.announce("exporting", None);
     work.started(step);
-    let outcome = export(built, first, exports).map_err(|error| work.allowance.root_cause(error));
+    let outcome = export(built, first, exports).map_err(|error| work.cancel.root_cause(error));
     match &outcome {
         Ok(_) => work.done(step, false),
         Err(error) => work.failed(step, error),
@@ -123,7 +122,7 @@ fn index(
         }
     }
     let work = &built[0].work;
-    Ok(work.builder.config.store.write_index(work.lease, &index)?)
+    Ok(work.store.write_index(work.lease, &index)?)
 }
 
 fn image(built: &BuiltTarget<'_>, with_cache: bool, references: Vec<ImageReference>) -> Result<ImageInfo> {
@@ -145,7 +144,7 @@ fn image(built: &BuiltTarget<'_>, with_cache: bool, references: Vec<ImageReferen
         annotations: metadata,
         ..ImageDraft::default()
     };
-    Ok(work.builder.config.store.write_image(work.lease, &draft)?)
+    Ok(work.store.write_image(work.lease, &draft)?)
 }
 
 fn references(work: &BuildJob<'_>) -> Result<BTreeSet<ImageReference>> {
@@ -189,62 +188,23 @@ fn send_archive(work: &BuildJob<'_>, digest: Digest, references: &BTreeSet<Image
     };
     let names = BTreeMap::from([(digest, references.clone())]);
     let mut sink = Sink::new(&*work.client, None);
-    work.builder.config.store.save_as(names, &mut sink, format)?;
+    work.store.save_as(names, &mut sink, format)?;
     sink.flush().map_err(BuildError::io("send", "the archive"))
 }
 
 /// Sends the files of the final stage as a tar archive.
 fn send_tree(work: &BuildJob<'_>, finished: &CompletedStage) -> Result<()> {
-    let workspace = work.builder.config.store.workspace();
+    let workspace = work.store.workspace();
     let view = work.view(&work.dirs(finished.top.0, &workspace)?, &workspace)?;
-    let tree = RootTree::new(view, "the result".to_string(), work.allowance);
-    let mut archive = TarWriter::new(Sink::new(&*work.client, None));
-    append(&tree, &mut archive)?;
-    let mut sink = archive.finish().map_err(BuildError::io("send", "the files"))?;
+    let tree = SourceTree::Root {
+        root: view.grant()?,
+        description: "the result".to_string(),
+    };
+    let tree = tree.with_files()?;
+    let job = PackTree { tree: tree.spec };
+    let jobs = work.jobs();
+    let mut sink = Sink::new(&*work.client, None);
+    let sent = with_output(&mut sink, |output| jobs.run(&job, once(output).chain(tree.grants)));
+    sent.map_err(BuildError::io("send", "the files"))??;
     sink.flush().map_err(BuildError::io("send", "the files"))
-}
-
-fn append(tree: &RootTree, archive: &mut TarWriter<Sink<'_>>) -> Result<()> {
-    let mut walk = Walk::new(tree, Path::new(""))?;
-    while let Some(visit) = walk.step()? {
-        let Visit::Entry(entry) = visit else { continue };
-        let path = entry.path.as_path();
-        let node = &entry.node;
-        let mut name = path.as_os_str().as_bytes().to_vec();
-        if matches!(node.kind, NodeKind::Dir) {
-            name.push(b'/');
-        }
-        let member = |kind| Entry {
-            uid: node.uid,
-            gid: node.gid,
-            mtime: node.mtime.0.max(0),
-            ..Entry::plain(&name, kind, node.mode)
-        };
-        let written = match &node.kind {
-            NodeKind::Dir => {
-                walk.enter(&entry)?;
-                archive.begin(&member(Kind::Directory))
-            }
-            NodeKind::File { size, .. } => archive.append(
-                &Entry {
-                    size: *size,
-                    ..member(Kind::File)
-                },
-                tree.allowance().reader(tree.open(path)?),
-            ),
-            NodeKind::Link(target) => {
-                let link = target.as_os_str().as_bytes();
-                archive.begin(&Entry {
-                    link,
-                    ..member(Kind::Symlink)
-                })
-            }
-            NodeKind::Special { format, device } => {
-                Kind::of_file(*format, *device).map_or(Ok(()), |kind| archive.begin(&member(kind)))
-            }
-            NodeKind::Socket => Ok(()),
-        };
-        written.map_err(BuildError::io("send", path))?;
-    }
-    Ok(())
 }

@@ -1,28 +1,20 @@
 //! Executes one step: computes its key, then reuses the cached layer or builds a new one.
 
-use std::ffi::OsStr;
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
 
-use gantry_dockerfile::{
-    Add, AddSource, Copy, CreateDir, GitSource, Input, Key, Operation, Platform, Source, Stage, Step,
-    redact_credentials,
-};
+use gantry_dockerfile::{GitSource, Input, Key, Operation, Platform, Source, Stage, Step, redact_credentials};
 use gantry_image_store::{GcNode, UpperLayer, Workspace};
 use gantry_model::{Digest, Timestamp};
 
-use crate::add::{archive, download};
-use crate::allowance::Reservation;
+use crate::add::download;
 use crate::built::BuiltStep;
 use crate::cache::{CacheRecord, description_of};
-use crate::copy::{Copier, CopyOptions, Owner, ensure_dir};
 use crate::emulation;
 use crate::error::{BuildError, Result};
 use crate::git;
-use crate::overlay::{Layers, View};
+use crate::jobs::{DigestFiles, DigestTree};
 use crate::run;
-use crate::tree::{ExcludeRules, RootTree, SourceMatch, Tree, digest_matches, digest_subtree, pick, resolve};
 use crate::work::{BuildJob, TopLayer};
 
 /// The result of a step.
@@ -46,7 +38,7 @@ impl BuildJob<'_> {
         }
         self.cancel.check()?;
         self.started(id);
-        let workspace = self.builder.config.store.workspace();
+        let workspace = self.store.workspace();
         let inputs = step.operation.inputs();
         let digests = inputs
             .iter()
@@ -131,7 +123,7 @@ impl BuildJob<'_> {
         let cache = &self.builder.cache;
         let config = &self.builder.config;
         let record = cache.find(Key(cache.digest(own)?), &*config.env)?;
-        let chain = config.store.rebase_layer(self.lease, record.chain, top.0).ok()?;
+        let chain = self.store.rebase_layer(self.lease, record.chain, top.0).ok()?;
         Some(CacheRecord { chain, ..record })
     }
 
@@ -143,7 +135,7 @@ impl BuildJob<'_> {
         };
         // Take the lease before checking, to avoid a race with the garbage collector.
         self.lease.retain(GcNode::Layer(record.chain))?;
-        if config.store.has_layer_on(record.chain, top.0) {
+        if self.store.has_layer_on(record.chain, top.0) {
             return Ok(Some(record));
         }
         self.builder.cache.forget(key);
@@ -158,9 +150,9 @@ impl BuildJob<'_> {
             epoch: self.epoch(),
         };
         let committed = match step.operation {
-            Operation::Run(_) => config.store.commit_layer(self.lease, &layer)?,
+            Operation::Run(_) => self.store.commit_layer(self.lease, &layer)?,
             Operation::Copy(_) | Operation::Add(_) | Operation::CreateDir(_) | Operation::Config => {
-                config.store.adopt_layer(self.lease, &layer)?
+                self.store.adopt_layer(self.lease, &layer)?
             }
         };
         let now = config.env.now();
@@ -209,23 +201,23 @@ impl BuildJob<'_> {
                 pattern,
                 exclude,
                 parents,
-            } => {
-                let excluded = ExcludeRules::new(exclude)?;
-                self.memoized_digest(from, &format!("files {parents} {pattern:?} {exclude:?}"), || {
-                    let tree = self.tree(from, workspace)?;
-                    let mut memory = self.allowance.reservation();
-                    digest_matches(&*tree, &pick(&*tree, pattern, &mut memory)?, &excluded, *parents)
-                })
-            }
+            } => self.memoized_digest(from, &format!("files {parents} {pattern:?} {exclude:?}"), || {
+                let tree = self.tree(from, workspace)?.with_names()?;
+                let job = DigestFiles {
+                    tree: tree.spec,
+                    pattern: pattern.to_string(),
+                    exclude: exclude.to_vec(),
+                    parents: *parents,
+                };
+                self.jobs().run(&job, tree.grants)
+            }),
             Input::Tree { from, path } => self.memoized_digest(from, &format!("tree {path:?}"), || {
-                let tree = self.tree(from, workspace)?;
-                match resolve(&*tree, Path::new(path), true)? {
-                    Some(found) => digest_subtree(&*tree, &found),
-                    None => Err(BuildError::NotFound {
-                        path: (*path).to_string(),
-                        location: tree.description(),
-                    }),
-                }
+                let tree = self.tree(from, workspace)?.with_names()?;
+                let job = DigestTree {
+                    tree: tree.spec,
+                    path: path.to_string(),
+                };
+                self.jobs().run(&job, tree.grants)
             }),
             Input::Http { url, checksum } => Ok(self.downloaded(url, *checksum)?.digest),
             Input::Git(git) => Ok(Digest::from_bytes(sha256(self.resolve_commit(git)?.as_bytes()))),
@@ -234,7 +226,6 @@ impl BuildJob<'_> {
 
     /// Memoizes the digest of part of a layered tree, which is immutable.
     fn memoized_digest(&self, from: &Source, what: &str, find: impl FnOnce() -> Result<Digest>) -> Result<Digest> {
-        self.allowance.charge_lookup(Path::new(what))?;
         let Some(top) = self.top_of(from)? else { return find() };
         let key = top.key().with_layer(Key(Digest::from_bytes(sha256(what.as_bytes()))));
         if let Some(digest) = self.builder.cache.digest(key) {
@@ -245,182 +236,8 @@ impl BuildJob<'_> {
         Ok(digest)
     }
 
-    // Steps without a container
-
-    /// Returns a writable view and its upper directory: either a new layer on top of `top`, or a standalone layer.
-    fn writable(&self, top: TopLayer, is_linked: bool, workspace: &Workspace) -> Result<(View, PathBuf)> {
-        let upper = workspace.create_subdir("layer")?;
-        if is_linked {
-            return Ok((View::dir(&upper)?, upper));
-        }
-        let layers = Layers {
-            lower: self.dirs(top.0, workspace)?,
-            writable: Some((upper.clone(), workspace.create_subdir("work")?)),
-        };
-        Ok((View::open(&layers, &self.view_mount_point(workspace)?)?, upper))
-    }
-
-    fn owner(
-        &self,
-        chown: Option<&str>,
-        top: TopLayer,
-        view: &View,
-        is_linked: bool,
-        workspace: &Workspace,
-    ) -> Result<Option<Owner>> {
-        let Some(chown) = chown.filter(|chown| !chown.is_empty()) else {
-            return Ok(None);
-        };
-        if is_linked {
-            let below = self.view(&self.dirs(top.0, workspace)?, workspace)?;
-            return Owner::look_up(Some(&below), chown).map(Some);
-        }
-        Owner::look_up(Some(view), chown).map(Some)
-    }
-
-    fn copy(&self, copy: &Copy, top: TopLayer, workspace: &Workspace) -> Result<PathBuf> {
-        let tree = if copy.sources.is_empty() {
-            None
-        } else {
-            Some(self.tree(&copy.from, workspace)?)
-        };
-        let (view, upper) = self.writable(top, copy.link, workspace)?;
-        let options = CopyOptions {
-            owner: self.owner(copy.chown.as_deref(), top, &view, copy.link, workspace)?,
-            chmod: copy.chmod.clone(),
-            excluded: ExcludeRules::new(&copy.exclude)?,
-        };
-        let mut copier = Copier::new(&view, options, self.allowance);
-        if let Some(tree) = &tree {
-            let mut memory = self.allowance.reservation();
-            let picked = pick_all(&**tree, copy.sources.iter().map(String::as_str), &mut memory)?;
-            self.fetch(&**tree, &paths(&picked))?;
-            for place in &picked {
-                if copy.parents {
-                    copier.copy_with_parents(&**tree, place, &copy.destination)?;
-                } else {
-                    copier.copy(&**tree, place, &copy.destination)?;
-                }
-            }
-        }
-        for file in &copy.files {
-            copier.inline(file, &copy.destination, self.now())?;
-        }
-        Ok(upper)
-    }
-
-    fn now(&self) -> (i64, i64) {
-        let now = self.epoch().unwrap_or_else(|| self.builder.config.env.now());
-        let ms = i64::try_from(now.0).unwrap_or(0);
-        (ms / 1000, ms % 1000 * 1_000_000)
-    }
-
-    fn add(&self, add: &Add, top: TopLayer, workspace: &Workspace) -> Result<PathBuf> {
-        let (view, upper) = self.writable(top, add.link, workspace)?;
-        let options = CopyOptions {
-            owner: self.owner(add.chown.as_deref(), top, &view, add.link, workspace)?,
-            chmod: add.chmod.clone(),
-            excluded: ExcludeRules::new(&add.exclude)?,
-        };
-        let mut copier = Copier::new(&view, options.clone(), self.allowance);
-        for source in &add.sources {
-            match source {
-                AddSource::Path(pattern) => self.add_path(add, pattern, &mut copier, (&view, &options))?,
-                AddSource::Http {
-                    url,
-                    file_name,
-                    checksum,
-                } => {
-                    let file = self.downloaded(url, *checksum)?;
-                    let name = redact_credentials(url);
-                    if add.unpack == Some(true)
-                        && archive::is_archive(&mut file.open()?, self.allowance)
-                            .map_err(BuildError::io("read", name.as_str()))?
-                    {
-                        archive::unpack(
-                            &view,
-                            file.open()?,
-                            &name,
-                            &add.destination,
-                            options.owner,
-                            self.allowance,
-                        )?;
-                    } else {
-                        let destination = copier.file_destination(&add.destination, OsStr::new(file_name))?;
-                        destination.write_file(
-                            file.open()?,
-                            &options.meta(&file.node(), Vec::new()),
-                            self.allowance,
-                        )?;
-                    }
-                }
-                AddSource::Git(source) => {
-                    let dir = workspace.create_subdir("repository")?;
-                    let commit = self.resolve_commit(source)?;
-                    let part = git::check_out(self, source, &commit, &dir)?;
-                    let tree = RootTree::new(
-                        View::dir(&dir)?,
-                        format!("repository {}", redact_credentials(&source.remote)),
-                        self.allowance,
-                    );
-                    let inside = part.strip_prefix(&dir).unwrap_or(Path::new(""));
-                    let name = inside.to_string_lossy();
-                    let as_root = CopyOptions {
-                        owner: options.owner.or(Some(Owner { uid: 0, gid: 0 })),
-                        ..options.clone()
-                    };
-                    let mut copier = Copier::new(&view, as_root, self.allowance);
-                    let mut memory = self.allowance.reservation();
-                    for place in pick(&tree, &name, &mut memory)? {
-                        copier.copy(&tree, &place, &add.destination)?;
-                    }
-                }
-            }
-        }
-        for file in &add.files {
-            copier.inline(file, &add.destination, self.now())?;
-        }
-        Ok(upper)
-    }
-
-    /// Adds files from the context, extracting archives.
-    fn add_path(
-        &self,
-        add: &Add,
-        pattern: &str,
-        copier: &mut Copier<'_>,
-        (view, options): (&View, &CopyOptions),
-    ) -> Result<()> {
-        let tree = self.context("")?;
-        let mut memory = self.allowance.reservation();
-        let picked = pick(&*tree, pattern, &mut memory)?;
-        self.fetch(&*tree, &paths(&picked))?;
-        for place in &picked {
-            let is_dir = tree.node(&place.path)?.is_some_and(|node| node.is_dir());
-            if !is_dir && add.unpack != Some(false) {
-                let mut file: File = tree.open(&place.path)?;
-                if archive::is_archive(&mut file, self.allowance).map_err(BuildError::io("read", &place.path))? {
-                    archive::unpack(view, file, pattern, &add.destination, options.owner, self.allowance)?;
-                    continue;
-                }
-            }
-            copier.copy(&*tree, place, &add.destination)?;
-        }
-        Ok(())
-    }
-
-    fn create_workdir(&self, dir: &CreateDir, top: TopLayer, workspace: &Workspace) -> Result<PathBuf> {
-        let (view, upper) = self.writable(top, false, workspace)?;
-        let owner = match dir.user.as_str() {
-            "" => None,
-            user => Some(Owner::look_up(Some(&view), user)?),
-        };
-        ensure_dir(&view, Path::new(&dir.path), owner)?;
-        Ok(upper)
-    }
-
     /// Resolves a Git source once per build, so that concurrent pushes have no effect.
-    fn resolve_commit(&self, source: &GitSource) -> Result<String> {
+    pub(crate) fn resolve_commit(&self, source: &GitSource) -> Result<String> {
         let reference = source.reference.iter().map(|reference| format!("#{reference}"));
         let uri = std::iter::once(source.remote.clone())
             .chain(reference)
@@ -435,7 +252,7 @@ impl BuildJob<'_> {
     }
 
     /// Downloads a URL at most once per build.
-    fn downloaded(&self, url: &str, wanted: Option<Digest>) -> Result<Arc<download::Download>> {
+    pub(crate) fn downloaded(&self, url: &str, wanted: Option<Digest>) -> Result<Arc<download::Download>> {
         let mut downloads = self.downloads.lock().unwrap_or_else(PoisonError::into_inner);
         let file = match downloads.get(url) {
             Some(file) => Arc::clone(file),
@@ -468,22 +285,6 @@ fn require_own_platform(wanted: &Platform) -> Result<()> {
         "build on a node of that platform with --node, register an emulator on this one (binfmt_misc: package \
          qemu-user-static), or move RUN to a stage with FROM --platform=$BUILDPLATFORM",
     ))
-}
-
-fn paths(picked: &[SourceMatch]) -> Vec<&Path> {
-    picked.iter().map(|place| place.path.as_path()).collect()
-}
-
-fn pick_all<'s>(
-    tree: &dyn Tree,
-    sources: impl Iterator<Item = &'s str>,
-    memory: &mut Reservation,
-) -> Result<Vec<SourceMatch>> {
-    let mut all = Vec::new();
-    for source in sources {
-        all.extend(pick(tree, source, memory)?);
-    }
-    Ok(all)
 }
 
 fn sha256(bytes: &[u8]) -> [u8; 32] {

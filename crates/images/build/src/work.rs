@@ -1,16 +1,18 @@
 //! State shared by the steps of a running build.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::once;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use gantry_dockerfile::{Graph, Key, Platform, Source, StageId};
-use gantry_image_store::{ConfigDocument, GcNode, Lease, Workspace};
+use gantry_helper::StepCgroup;
+use gantry_image_store::{ConfigDocument, GcNode, Lease, Store, Workspace};
 use gantry_model::build::{BuildEvent, BuildRequest};
 use gantry_model::spec::ImageLayout;
 use gantry_model::{Bytes64, Digest, ImageReference};
-use gantry_runtime::UserIds;
+use gantry_runtime::{LaunchError, UserIds};
 
 use crate::add::download::Download;
 use crate::allowance::Allowance;
@@ -19,17 +21,15 @@ use crate::cache::CacheRecord;
 use crate::cache_import::ImportedCache;
 use crate::cancel::Cancel;
 use crate::client::Client;
-use crate::copy::{Copier, CopyOptions};
 use crate::error::{BuildError, Result};
-use crate::layout::{self, Layout};
-use crate::overlay::{Layers, View};
-use crate::quota::QuotaGuard;
-use crate::tree::{ContextTree, RootTree, SourceMatch, Tree, resolve};
+use crate::jobs::{CopyPart, JobRunner, ResolvePath, SourceTree, checked_path};
+use crate::layout::{self, Layout, LayoutAccess};
+use crate::listings::Listing;
+use crate::overlay::{Layers, View, grant_dir};
+use crate::tree::describe_context;
 
 /// Maximum number of paths that a request for a context names.
 const PATHS_MAX: usize = 500;
-/// Estimated memory per file that is requested from the client.
-const REQUESTED_FILE_BYTES: usize = 192;
 
 /// The chain ID of a stage's or image's top layer; `None` for an empty tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +53,8 @@ pub(crate) struct BaseImage {
 
 /// State shared by all platforms of a multi-platform build.
 pub(crate) struct SharedState {
+    /// Has the helpers of the build.
+    pub(crate) store: Store,
     pub(crate) lease: Lease,
     pub(crate) allowance: Allowance,
     pub(crate) imported: ImportedCache,
@@ -69,6 +71,8 @@ pub(crate) struct BuildJob<'a> {
     pub(crate) request: &'a BuildRequest,
     pub(crate) client: Arc<dyn Client>,
     pub(crate) cancel: &'a Cancel,
+    /// Has the helpers of the build.
+    pub(crate) store: &'a Store,
     pub(crate) lease: &'a Lease,
     pub(crate) allowance: &'a Allowance,
     pub(crate) graph: Graph,
@@ -77,7 +81,7 @@ pub(crate) struct BuildJob<'a> {
     id: u64,
     steps: &'a StepIds,
     paths: AtomicU32,
-    contexts: Mutex<BTreeMap<String, Arc<ContextTree>>>,
+    contexts: Mutex<BTreeMap<String, Listing>>,
     /// Named contexts that are image layouts, as images of the store, each with the manifests that its layout has supplied.
     layouts: Mutex<BTreeMap<String, (ImageReference, BTreeSet<Digest>)>>,
     /// Loaded images by reference and platform.
@@ -108,6 +112,7 @@ impl<'a> BuildJob<'a> {
             request,
             client,
             cancel,
+            store: &shared.store,
             lease: &shared.lease,
             allowance: &shared.allowance,
             graph,
@@ -139,13 +144,18 @@ impl<'a> BuildJob<'a> {
         self.request.limits.isolation.is_some()
     }
 
-    /// Returns the cgroup that applies the namespace's quota to a container, if the build has limits.
-    pub(crate) fn enter_quota(&self) -> Result<Option<QuotaGuard<'a>>> {
-        let config = &self.builder.config;
-        Ok(self
-            .builder
-            .quotas
-            .enter(self.request, &config.layout, &config.cgroup_parent)?)
+    /// Returns the cgroup for a container of the build, if that belongs to a namespace.
+    pub(crate) fn step_cgroup(&self) -> Result<Option<StepCgroup>> {
+        let limits = &self.request.limits;
+        let cgroup = self.store.helpers().step_cgroup(limits.cpu, limits.memory);
+        Ok(cgroup.map_err(LaunchError::from)?)
+    }
+
+    pub(crate) fn jobs(&self) -> JobRunner<'_> {
+        JobRunner {
+            helpers: self.store.helpers(),
+            client: &*self.client,
+        }
     }
 
     // Events
@@ -241,7 +251,7 @@ impl<'a> BuildJob<'a> {
         let Some((image, record)) = self.imported.steps.get(&key) else {
             return Ok(None);
         };
-        let store = &self.builder.config.store;
+        let store = self.store;
         store.unpack(*image)?;
         self.lease.retain(GcNode::Layer(record.chain))?;
         // The cache names the layer, and could name that of any image on this node.
@@ -256,7 +266,7 @@ impl<'a> BuildJob<'a> {
     /// rebuilt.
     pub(crate) fn import_linked_layer(&self, own: Key, top: TopLayer) -> Option<CacheRecord> {
         let (image, record) = self.imported.linked.get(&own)?;
-        let store = &self.builder.config.store;
+        let store = self.store;
         let chain = store.rebase_layer_of(self.lease, *image, record.chain, top.0).ok()?;
         Some(CacheRecord {
             chain,
@@ -276,7 +286,7 @@ impl<'a> BuildJob<'a> {
             return Ok(vec![workspace.create_subdir("empty")?]);
         };
         self.lease.retain(GcNode::Layer(top))?;
-        Ok(self.builder.config.store.chain_dirs(top)?)
+        Ok(self.store.chain_dirs(top)?)
     }
 
     /// Opens a read-only view of the layers.
@@ -330,13 +340,13 @@ impl<'a> BuildJob<'a> {
         if let Some((reference, _)) = layouts.get(name) {
             return Ok(reference.clone());
         }
-        let layout = Layout::open(
-            self.builder,
-            self.request,
-            &*self.client,
-            (self.lease, self.allowance),
-            name,
-        )?;
+        let access = LayoutAccess {
+            store: self.store,
+            lease: self.lease,
+            client: &*self.client,
+            contents: self.builder.contents(self.request),
+        };
+        let layout = Layout::open(&access, name)?;
         let target = layout.find(wanted.image.as_deref())?;
         let platforms = [self.graph.platform.clone(), Platform::host()];
         let supplied = layout.import(target, Some(&platforms))?;
@@ -353,7 +363,7 @@ impl<'a> BuildJob<'a> {
         let (Some((_, supplied)), Some(target)) = (layout, reference.digest()) else {
             return Ok(None);
         };
-        let store = &self.builder.config.store;
+        let store = self.store;
         let mut images = store.images_below(target);
         images.retain(|image| supplied.contains(image));
         let matching = images
@@ -372,51 +382,49 @@ impl<'a> BuildJob<'a> {
     }
 
     /// Opens a source tree.
-    pub(crate) fn tree(&self, source: &Source, workspace: &Workspace) -> Result<Arc<dyn Tree>> {
+    pub(crate) fn tree(&self, source: &Source, workspace: &Workspace) -> Result<SourceTree> {
         let Some(top) = self.top_of(source)? else {
             let name = match source {
                 Source::Named(name) => name.as_str(),
                 _ => "",
             };
-            return Ok(self.context(name)?);
+            return Ok(SourceTree::Context {
+                listing: self.listing(name)?,
+                contents: self.builder.contents(self.request),
+            });
         };
-        let view = self.view(&self.dirs(top.0, workspace)?, workspace)?;
-        let place = match source {
+        Ok(SourceTree::Root {
+            root: self.view(&self.dirs(top.0, workspace)?, workspace)?.grant()?,
+            description: self.describe(source),
+        })
+    }
+
+    fn describe(&self, source: &Source) -> String {
+        match source {
             Source::Stage(stage) => format!("stage {}", self.graph.stage(*stage).name),
             Source::Image(reference) => format!("image {}", reference.familiar()),
-            Source::Named(name) => format!("the build context {name:?}"),
-            Source::Context | Source::Scratch => "scratch".to_string(),
-        };
-        Ok(Arc::new(RootTree::new(view, place, self.allowance)))
+            Source::Named(name) => describe_context(name),
+            Source::Context => describe_context(""),
+            Source::Scratch => "scratch".to_string(),
+        }
     }
 
-    /// Frees the trees of the contexts, which would otherwise add up over the platforms.
-    pub(crate) fn release_contexts(&self) {
-        self.contexts.lock().unwrap_or_else(PoisonError::into_inner).clear();
-    }
-
-    /// Returns a context's tree, waiting for its entry list.
-    pub(crate) fn context(&self, name: &str) -> Result<Arc<ContextTree>> {
+    /// Returns the listing of a context, waiting until it is complete.
+    fn listing(&self, name: &str) -> Result<Listing> {
         let mut contexts = self.contexts.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(tree) = contexts.get(name) {
-            return Ok(Arc::clone(tree));
+        if let Some(listing) = contexts.get(name) {
+            return Ok(listing.clone());
         }
         let step = self.context_step.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(step) = step {
             self.started(step);
         }
-        let entries = self.client.entries(name, &self.paths_read(name))?;
-        let tree = Arc::new(ContextTree::new(
-            name,
-            entries,
-            self.builder.contents(self.request),
-            self.allowance,
-        )?);
+        let listing = self.client.entries(name, &self.paths_read(name))?;
         if let Some(step) = step {
             self.done(step, false);
         }
-        contexts.insert(name.to_string(), Arc::clone(&tree));
-        Ok(tree)
+        contexts.insert(name.to_string(), listing.clone());
+        Ok(listing)
     }
 
     /// Returns the paths that the build reads from a context, or none if it may need all of it.
@@ -436,22 +444,6 @@ impl<'a> BuildJob<'a> {
         paths
     }
 
-    /// Fetches the missing contents under the given paths from the client.
-    pub(crate) fn fetch(&self, tree: &dyn Tree, paths: &[&Path]) -> Result<()> {
-        let mut wanted = BTreeSet::new();
-        for place in paths {
-            tree.collect_missing(place, &mut wanted)?;
-        }
-        let mut memory = self.allowance.reservation();
-        memory.grow(wanted.len() * REQUESTED_FILE_BYTES)?;
-        let wanted: Vec<Digest> = wanted.into_iter().collect();
-        if wanted.is_empty() {
-            Ok(())
-        } else {
-            Ok(self.client.fetch(&wanted)?)
-        }
-    }
-
     /// Returns the directories to mount for part of a source.
     pub(crate) fn source_dirs(&self, source: &Source, path: &str, workspace: &Workspace) -> Result<Vec<PathBuf>> {
         if let Some(top) = self.top_of(source)? {
@@ -461,50 +453,42 @@ impl<'a> BuildJob<'a> {
         Ok(vec![dir])
     }
 
-    /// Copies part of a source into a new directory. Returns that directory, and the path of the part in it.
+    /// Copies part of a source into a new directory. Returns that directory, and the path of the part on the node.
     pub(crate) fn copy_part(&self, source: &Source, path: &str, workspace: &Workspace) -> Result<(PathBuf, PathBuf)> {
         let dir = workspace.create_subdir(&format!("context-{}", self.number()))?;
-        let view = View::dir(&dir)?;
-        let tree = self.tree(source, workspace)?;
-        let found = resolve_existing(&*tree, path)?;
-        self.fetch(&*tree, &[&found])?;
-        let picked = SourceMatch {
-            path: found.clone(),
-            name: found.clone(),
-            kept_from: 0,
+        let tree = self.tree(source, workspace)?.with_files()?;
+        let job = CopyPart {
+            tree: tree.spec,
+            path: path.to_string(),
+            parents: true,
         };
-        let mut copier = Copier::new(&view, CopyOptions::default(), self.allowance);
-        if found.as_os_str().is_empty() {
-            copier.copy(&*tree, &picked, "/")?;
-        } else {
-            copier.copy_with_parents(&*tree, &picked, "/")?;
-        }
-        Ok((dir, found))
+        let found = self.jobs().run(&job, once(grant_dir(&dir)?).chain(tree.grants))?;
+        let part = checked_path(&dir, found)?;
+        Ok((dir, part))
     }
 
-    /// Resolves a path, including symlinks, within a mounted source.
-    pub(crate) fn path_in(&self, root: &View, source: &Source, path: &str) -> Result<PathBuf> {
-        let tree = RootTree::new(root.clone(), format!("{source:?}"), self.allowance);
-        resolve_existing(&tree, path)
-    }
-
-    /// Copies the content of a part of a source.
-    pub(crate) fn copy_tree(&self, source: &Source, path: &str, to: &View, workspace: &Workspace) -> Result<()> {
-        let tree = self.tree(source, workspace)?;
-        let found = resolve_existing(&*tree, path)?;
-        self.fetch(&*tree, &[&found])?;
-        let picked = SourceMatch {
-            path: found.clone(),
-            name: found,
-            kept_from: 0,
+    /// Resolves a path, including symlinks, within a source that is mounted at `root`. Returns the path on the node.
+    pub(crate) fn path_in(&self, root: &Path, source: &Source, path: &str) -> Result<PathBuf> {
+        let tree = SourceTree::Root {
+            root: grant_dir(root)?,
+            description: self.describe(source),
         };
-        Copier::new(to, CopyOptions::default(), self.allowance).copy(&*tree, &picked, "/")
+        let tree = tree.with_names()?;
+        let job = ResolvePath {
+            tree: tree.spec,
+            path: path.to_string(),
+        };
+        checked_path(root, self.jobs().run(&job, tree.grants)?)
     }
-}
 
-fn resolve_existing(tree: &dyn Tree, path: &str) -> Result<PathBuf> {
-    resolve(tree, Path::new(path), true)?.ok_or_else(|| BuildError::NotFound {
-        path: path.to_string(),
-        location: tree.description(),
-    })
+    /// Copies the content of a part of a source into the empty directory `to`.
+    pub(crate) fn copy_tree(&self, source: &Source, path: &str, to: &Path, workspace: &Workspace) -> Result<()> {
+        let tree = self.tree(source, workspace)?.with_files()?;
+        let job = CopyPart {
+            tree: tree.spec,
+            path: path.to_string(),
+            parents: false,
+        };
+        self.jobs().run(&job, once(grant_dir(to)?).chain(tree.grants)).map(drop)
+    }
 }

@@ -56,6 +56,20 @@ impl Drop for StagedBlob {
 }
 
 impl StagedBlob {
+    pub(crate) const fn at(path: PathBuf, digest: Digest, size: u64, compression: Compression) -> Self {
+        Self {
+            path,
+            digest,
+            size,
+            compression,
+        }
+    }
+
+    /// Leaves the file where it is.
+    pub(crate) fn keep(mut self) {
+        self.path.clear();
+    }
+
     /// Reads the whole content, which must be a small JSON document.
     pub(crate) fn read_document(&self, name: &str) -> Result<Vec<u8>> {
         if self.size > DOCUMENT_BYTES_MAX {
@@ -79,6 +93,29 @@ pub(crate) struct StageWriter {
 }
 
 impl StageWriter {
+    pub(crate) fn create(path: PathBuf) -> Result<Self> {
+        let file = File::create_new(&path).map_err(ImageError::io("create", &path))?;
+        Ok(Self {
+            file: BufWriter::with_capacity(COPY_BUFFER_BYTES, file),
+            hasher: Hasher::default(),
+            start: Vec::with_capacity(4),
+            staged: StagedBlob::at(path, digest_of(b""), 0, Compression::None),
+        })
+    }
+
+    /// Writes all content. `read` fills the buffer and returns the byte count, or 0 at EOF.
+    pub(crate) fn fill(mut self, mut read: impl FnMut(&mut [u8]) -> Result<usize>) -> Result<StagedBlob> {
+        let mut buffer = vec![0; COPY_BUFFER_BYTES];
+        loop {
+            let count = read(&mut buffer)?;
+            if count == 0 {
+                return self.finish();
+            }
+            let written = self.append(&buffer[..count]);
+            written.map_err(ImageError::io("write", &self.staged.path))?;
+        }
+    }
+
     /// Appends all of `data`.
     pub(crate) fn append(&mut self, data: &[u8]) -> io::Result<()> {
         self.start.extend(data.iter().take(4 - self.start.len()));
@@ -164,33 +201,12 @@ impl Blobs {
 
     /// Creates a file in `tmp/` for content of unknown digest.
     pub(crate) fn stage_writer(&self) -> Result<StageWriter> {
-        let path = self.tmp_path();
-        let file = File::create_new(&path).map_err(ImageError::io("create", &path))?;
-        Ok(StageWriter {
-            file: BufWriter::with_capacity(COPY_BUFFER_BYTES, file),
-            hasher: Hasher::default(),
-            start: Vec::with_capacity(4),
-            staged: StagedBlob {
-                path,
-                digest: digest_of(b""),
-                size: 0,
-                compression: Compression::None,
-            },
-        })
+        StageWriter::create(self.tmp_path())
     }
 
-    /// Writes content of unknown digest to `tmp/`. `read` fills the buffer and returns the byte count, or 0 at EOF.
-    pub(crate) fn stage(&self, mut read: impl FnMut(&mut [u8]) -> Result<usize>) -> Result<StagedBlob> {
-        let mut writer = self.stage_writer()?;
-        let mut buffer = vec![0; COPY_BUFFER_BYTES];
-        loop {
-            let count = read(&mut buffer)?;
-            if count == 0 {
-                return writer.finish();
-            }
-            let written = writer.append(&buffer[..count]);
-            written.map_err(ImageError::io("write", &writer.staged.path))?;
-        }
+    /// Writes content of unknown digest to `tmp/`, as [`StageWriter::fill`] does.
+    pub(crate) fn stage(&self, read: impl FnMut(&mut [u8]) -> Result<usize>) -> Result<StagedBlob> {
+        self.stage_writer()?.fill(read)
     }
 
     /// Detects a blob's compression from its magic bytes.

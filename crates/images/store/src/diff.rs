@@ -28,11 +28,11 @@ use rustix::fs::{
     lremovexattr, lsetxattr, openat, statat, unlinkat, utimensat,
 };
 use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
 
 use crate::error::{ImageError, Result};
 use crate::layer_record::LayerStats;
 use crate::limits::{PATH_BYTES_MAX, SPARSE_SEGMENTS_MAX};
-use crate::meter::LayerMeter;
 
 const XATTR_OVERLAY_USER: &[u8] = b"user.overlay.";
 const COPY_BUFFER_BYTES: usize = 256 << 10;
@@ -42,11 +42,9 @@ const SPARSE_FILE_BYTES_MIN: u64 = 4 << 20;
 const HOLE_BYTES: u64 = 1 << 20;
 /// The default mode of `/`.
 const ROOT_MODE: u32 = 0o755;
-/// Estimated memory per retained path, apart from its text.
-const PATH_OVERHEAD_BYTES: usize = 96;
 
 /// Whether the directory may be modified while its tar is written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DiffMode {
     /// A build step has just written the directory. What a tar does not hold is removed from it, such as overlayfs bookkeeping,
     /// sockets and fractions of a second, and times later than `epoch` (in seconds) are clamped to it.
@@ -56,17 +54,10 @@ pub(crate) enum DiffMode {
 }
 
 /// Writes the tar of the layer in `dir`. Returns the sink and the directory's entry and byte counts.
-pub(crate) fn write_layer<W: Write>(
-    dir: &Path,
-    mode: DiffMode,
-    meter: Option<Box<dyn LayerMeter>>,
-    sink: W,
-) -> Result<(W, LayerStats)> {
+pub(crate) fn write_layer<W: Write>(dir: &Path, mode: DiffMode, sink: W) -> Result<(W, LayerStats)> {
     let mut walk = TarWalker::new(dir, mode, sink)?;
-    walk.meter = meter;
     walk.root_dir()?;
     while let Some(path) = walk.pending.pop() {
-        walk.retained_bytes -= PATH_OVERHEAD_BYTES + path.len();
         walk.visit(&path)?;
     }
     let sink = walk.tar.finish().map_err(ImageError::io("archive", dir))?;
@@ -132,9 +123,6 @@ struct TarWalker<W> {
     buffer: Vec<u8>,
     /// Write directories without their contents.
     shallow: bool,
-    meter: Option<Box<dyn LayerMeter>>,
-    /// Estimated memory of `pending` and `hard_links`.
-    retained_bytes: usize,
 }
 
 /// An entry of the directory being archived.
@@ -185,8 +173,6 @@ impl<W: Write> TarWalker<W> {
             tar: TarWriter::new(sink),
             buffer: vec![0; COPY_BUFFER_BYTES],
             shallow: false,
-            meter: None,
-            retained_bytes: 0,
         })
     }
 
@@ -196,22 +182,6 @@ impl<W: Write> TarWalker<W> {
 
     fn io_error(&self, action: &'static str, path: &[u8], error: impl Into<io::Error>) -> ImageError {
         ImageError::io(action, self.path(path))(error.into())
-    }
-
-    /// Charges for reading `bytes` at `path`.
-    fn charge(&self, path: &[u8], bytes: usize) -> Result<()> {
-        let Some(meter) = &self.meter else { return Ok(()) };
-        meter
-            .charge(bytes as u64)
-            .map_err(|error| self.io_error("archive", path, error))
-    }
-
-    /// Accounts for keeping a path of this length in memory.
-    fn retain_path(&mut self, length: usize) -> Result<()> {
-        self.retained_bytes += PATH_OVERHEAD_BYTES + length;
-        let Some(meter) = &mut self.meter else { return Ok(()) };
-        let reserved = meter.reserve(self.retained_bytes);
-        reserved.map_err(|error| self.io_error("archive", b"", error))
     }
 
     fn unsupported(path: &[u8], reason: &'static str) -> ImageError {
@@ -245,7 +215,6 @@ impl<W: Write> TarWalker<W> {
     }
 
     fn visit(&mut self, path: &[u8]) -> Result<()> {
-        self.charge(path, path.len())?;
         if path.len() > PATH_BYTES_MAX {
             return Err(Self::unsupported(path, "path too long"));
         }
@@ -323,8 +292,7 @@ impl<W: Write> TarWalker<W> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let opened = openat(&found.parent, found.name(), flags, Mode::empty());
         let mut file = File::from(opened.map_err(|error| self.io_error("open", path, error))?);
-        let segments =
-            data_segments(&file, size, self.meter.as_deref()).map_err(|error| self.io_error("read", path, error))?;
+        let segments = data_segments(&file, size).map_err(|error| self.io_error("read", path, error))?;
         let entry = Entry {
             size,
             segments: segments.as_deref(),
@@ -356,7 +324,6 @@ impl<W: Write> TarWalker<W> {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(self.io_error("read", path, error)),
             };
-            self.charge(path, count)?;
             let written = self.tar.data(&self.buffer[..count]);
             written.map_err(|error| self.io_error("archive", path, error))?;
             rest -= count as u64;
@@ -368,7 +335,6 @@ impl<W: Write> TarWalker<W> {
     fn link(&mut self, path: &[u8], found: &DirEntryInfo) -> Result<bool> {
         let id = (found.stat.st_dev, found.stat.st_ino);
         let Some(first) = self.hard_links.get(&id).cloned() else {
-            self.retain_path(path.len())?;
             self.hard_links.insert(id, path.to_vec());
             return Ok(false);
         };
@@ -474,7 +440,6 @@ impl<W: Write> TarWalker<W> {
         let dir = self.parent(path)?;
         let place = self.path(path);
         let io_error = |error: Errno| ImageError::io("list", &place)(error.into());
-        let prefix_bytes = if path.is_empty() { 0 } else { path.len() + 1 };
         let mut names = Vec::new();
         let mut removed = false;
         for entry in Dir::read_from(&dir).map_err(io_error)? {
@@ -488,7 +453,6 @@ impl<W: Write> TarWalker<W> {
                 removed = true;
                 continue;
             }
-            self.retain_path(prefix_bytes + name.to_bytes().len())?;
             names.push(name.to_bytes().to_vec());
         }
         if removed {
@@ -525,7 +489,7 @@ fn overlay_name(name: &[u8]) -> Option<&[u8]> {
 }
 
 /// Returns the data segments of a file that is at least half holes, or `None` to write it as a regular file.
-fn data_segments(file: &File, size: u64, meter: Option<&dyn LayerMeter>) -> io::Result<Option<Vec<Segment>>> {
+fn data_segments(file: &File, size: u64) -> io::Result<Option<Vec<Segment>>> {
     if size < SPARSE_FILE_BYTES_MIN {
         return Ok(None);
     }
@@ -543,9 +507,6 @@ fn data_segments(file: &File, size: u64, meter: Option<&dyn LayerMeter>) -> io::
         offset = next - next % HOLE_BYTES;
         let length = HOLE_BYTES.min(size - offset);
         let block = &mut block[..length as usize];
-        if let Some(meter) = meter {
-            meter.charge(length)?;
-        }
         file.read_exact_at(block, offset)?;
         if block.iter().any(|byte| *byte != 0) {
             data += length;

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use gantry_archive::TarError;
+use gantry_helper::CallError;
 use gantry_model::{ApiError, ByteSize, Digest, ErrorCode};
 
 /// A failed operation on the image store.
@@ -171,6 +172,21 @@ pub enum ImageError {
         /// The unit of the limit.
         unit: &'static str,
     },
+    /// A helper has reported one of the other errors.
+    #[error("{}: {}", .0.object, .0.reason)]
+    Job(ApiError),
+    /// A helper has failed or was cancelled, which is no fault of the image.
+    #[error("{}: {}", .0.object, .0.reason)]
+    Helper(ApiError),
+}
+
+impl From<CallError> for ImageError {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::Job(error) => Self::Job(error),
+            CallError::Helper(error) => Self::Helper(error),
+        }
+    }
 }
 
 /// The result type of this crate.
@@ -205,6 +221,9 @@ impl ImageError {
 
     /// Returns whether the error was caused by a full disk.
     pub(crate) fn is_disk_full(&self) -> bool {
+        if let Self::Job(error) = self {
+            return error.code == ErrorCode::Exhausted;
+        }
         let (Self::Io { source, .. } | Self::Member { source, .. } | Self::Sink { source, .. }) = self else {
             return false;
         };
@@ -233,6 +252,7 @@ impl ImageError {
             | Self::Ambiguous { .. }
             | Self::Upper { .. }
             | Self::TooLarge { .. } => ErrorCode::Invalid,
+            Self::Job(error) | Self::Helper(error) => error.code,
             Self::NotFound { .. } => ErrorCode::NotFound,
             Self::InUse { .. } | Self::Locked { .. } | Self::UnsupportedFormat { .. } => ErrorCode::Conflict,
         }
@@ -251,6 +271,7 @@ impl ImageError {
             | Self::DigestMismatch { what, .. }
             | Self::SizeMismatch { what, .. }
             | Self::TooLarge { what, .. } => what.clone(),
+            Self::Job(error) | Self::Helper(error) => error.object.clone(),
             Self::NotAnImage { .. } => "image archive".to_string(),
             Self::Upper { path, .. } => format!("/{path}"),
             Self::Document { document, .. } => document.clone(),
@@ -268,6 +289,7 @@ impl ImageError {
             Self::Io { action, source, .. } => format!("failed to {action}: {source}"),
             Self::Source { source, .. } => format!("read failed: {source}"),
             Self::Sink { source, .. } => format!("write failed: {source}"),
+            Self::Job(error) | Self::Helper(error) => error.reason.clone(),
             Self::Archive { source, .. } => source.to_string(),
             Self::Member { member, source, .. } => format!("failed to unpack '{member}': {source}"),
             Self::NotAnImage { reason } | Self::Document { reason, .. } => reason.clone(),
@@ -297,11 +319,12 @@ impl ImageError {
     }
 
     /// Returns a hint for resolving the error.
-    fn hint(&self) -> &'static str {
+    fn hint(&self) -> &str {
         if self.is_disk_full() {
             return "free some space on the node's disk, for example with gantry image prune";
         }
         match self {
+            Self::Job(error) | Self::Helper(error) => &error.hint,
             Self::Archive { source, .. } => source.hint(),
             Self::NotAnImage { .. } => {
                 "use an archive from docker save, podman save or skopeo; to import a root filesystem, use gantry image import"

@@ -7,22 +7,21 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, Write};
+use std::io::{self, BufWriter, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use gantry_archive::XATTR_OPAQUE;
-use gantry_model::Digest;
+use gantry_helper::{Job, Session, with_output};
+use gantry_model::{ApiError, Digest};
+use serde::{Deserialize, Serialize};
 
 use crate::diff::write_entries;
 use crate::error::{ImageError, Result};
+use crate::jobs::{path_of, readable};
+use crate::pipeline::CHUNK_BYTES;
 use crate::store::Store;
-
-/// Maximum estimated memory for the paths of an image: about 1.5 million.
-const PATHS_BYTES_MAX: usize = 256 << 20;
-/// Estimated memory per path, apart from its text.
-const PATH_OVERHEAD_BYTES: usize = 96;
 
 /// Maps each visible path to the index of the layer that provides it.
 type VisiblePaths = BTreeMap<Vec<u8>, usize>;
@@ -31,22 +30,46 @@ impl Store {
     /// Writes the image's files as one uncompressed tar. The output is deterministic.
     ///
     /// # Errors
-    /// Fails if the image is missing, has too many files or cannot be unpacked, or if `sink` fails.
+    /// Fails if the image is missing or cannot be unpacked, or if `sink` fails.
     pub fn export(&self, digest: Digest, sink: impl Write) -> Result<()> {
-        let layers: Vec<PathBuf> = self.unpack(digest)?;
-        let mut visible = VisiblePaths::new();
-        let mut path_bytes = 0;
-        // The base layer is last in the list.
-        for (number, layer) in layers.iter().enumerate().rev() {
-            apply_layer(&mut visible, layer, number, &mut path_bytes).map_err(ImageError::io("read", layer))?;
-        }
-        let entries = visible.iter().map(|(path, number)| (path.as_slice(), *number));
-        write_entries(&layers, entries, sink).map(drop)
+        let root = self.blobs.layers_dir();
+        let layers = self.unpack(digest)?;
+        let names = layers.iter().map(|layer| layer.strip_prefix(&root).unwrap_or(layer));
+        let job = Flatten(names.map(PathBuf::from).collect());
+        let root = readable(&root)?;
+        let written = with_output(sink, |tar| self.run_job(&job, [root, tar]));
+        written.map_err(|source| ImageError::Sink {
+            what: "the tar".to_string(),
+            source,
+        })?
     }
 }
 
-/// Applies a layer on top of the lower ones, and adds the memory of its new paths to `path_bytes`.
-fn apply_layer(visible: &mut VisiblePaths, layer: &Path, number: usize, path_bytes: &mut usize) -> io::Result<()> {
+/// Merges the layers with these names, topmost first. The grants are the directory of all layers, and the stream.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Flatten(Vec<PathBuf>);
+
+impl Job for Flatten {
+    const NAME: &'static str = "flatten";
+    type Output = ();
+
+    fn run(self, session: &mut Session) -> std::result::Result<(), ApiError> {
+        let root = session.next_grant()?;
+        let layers: Vec<PathBuf> = self.0.iter().map(|name| path_of(&root).join(name)).collect();
+        let mut visible = VisiblePaths::new();
+        // The base layer is last in the list.
+        for (number, layer) in layers.iter().enumerate().rev() {
+            apply_layer(&mut visible, layer, number).map_err(ImageError::io("read", layer))?;
+        }
+        let entries = visible.iter().map(|(path, number)| (path.as_slice(), *number));
+        let sink = BufWriter::with_capacity(CHUNK_BYTES, session.next_grant()?);
+        let flushed = write_entries(&layers, entries, sink)?.flush();
+        Ok(flushed.map_err(ImageError::io("write", "the tar"))?)
+    }
+}
+
+/// Applies a layer on top of the lower ones.
+fn apply_layer(visible: &mut VisiblePaths, layer: &Path, number: usize) -> io::Result<()> {
     let mut pending = vec![Vec::new()];
     while let Some(dir) = pending.pop() {
         for entry in fs::read_dir(layer.join(std::ffi::OsStr::from_bytes(&dir)))? {
@@ -58,14 +81,6 @@ fn apply_layer(visible: &mut VisiblePaths, layer: &Path, number: usize, path_byt
             }
             path.extend_from_slice(entry.file_name().as_bytes());
             path.shrink_to_fit();
-            if !visible.contains_key(&path) {
-                *path_bytes += PATH_OVERHEAD_BYTES + path.len();
-            }
-            if *path_bytes > PATHS_BYTES_MAX {
-                return Err(io::Error::other(
-                    "the image has too many files to flatten; use `gantry image save`",
-                ));
-            }
             if kind.is_dir() {
                 if is_opaque(&entry.path())? {
                     hide_below(visible, &path);
@@ -103,23 +118,5 @@ fn is_opaque(path: &Path) -> io::Result<bool> {
         Ok(length) => Ok(&value[..length] == b"y"),
         Err(rustix::io::Errno::NODATA | rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::RANGE) => Ok(false),
         Err(error) => Err(error.into()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn new_paths_count_against_the_limit() {
-        let layer = tempfile::tempdir().unwrap();
-        fs::write(layer.path().join("a"), "").unwrap();
-        let mut visible = VisiblePaths::new();
-        let mut path_bytes = PATHS_BYTES_MAX - PATH_OVERHEAD_BYTES - 1;
-        for number in 0..2 {
-            apply_layer(&mut visible, layer.path(), number, &mut path_bytes).unwrap();
-        }
-        fs::write(layer.path().join("b"), "").unwrap();
-        assert!(apply_layer(&mut visible, layer.path(), 2, &mut path_bytes).is_err());
     }
 }

@@ -3,9 +3,11 @@
 use std::io::Read;
 
 use gantry_archive::{TarError, TarReader};
+use gantry_helper::{Job, Session, with_input};
 use gantry_image_spec::{CONFIG_OCI, Descriptor};
 use gantry_image_spec::{HashingReader, digest_of};
-use gantry_model::{ImageReference, Timestamp};
+use gantry_model::{ApiError, Digest, ImageReference, Timestamp};
+use serde::{Deserialize, Serialize};
 
 use crate::batch::{Batch, NewImage};
 use crate::blobs::{StagedBlob, read_source};
@@ -13,10 +15,9 @@ use crate::config::ImportOptions;
 use crate::document::{Manifest, to_json};
 use crate::error::{ImageError, Result};
 use crate::limits::Limits;
+use crate::staging::{StagedFile, StagingArea, StagingWriter};
 use crate::store::{ImageInfo, Store};
 use gantry_archive::compression::{decompress, to_storable};
-
-use gantry_model::Digest;
 
 const WHAT: &str = "the root filesystem";
 
@@ -34,9 +35,11 @@ impl Store {
     ) -> Result<ImageInfo> {
         // Report invalid options before the long transfer, not after it.
         options.to_config(digest_of(b""))?;
-        let mut source = to_storable(source).map_err(ImageError::reading(WHAT))?;
-        let staged = self.blobs.stage(|buffer| read_source(&mut source, buffer, WHAT))?;
-        let (diff_id, newest) = scan(&staged)?;
+        let staging = StagingArea::new(self);
+        let area = staging.grant()?;
+        let read = with_input(source, |tar| self.run_job(&StageRootfs, [area, tar]));
+        let StagedRootfs { blob, diff_id, newest } = read.map_err(ImageError::reading(WHAT))??;
+        let staged = staging.take(&blob)?;
         // Default the creation time to the newest mtime: cleanup by age relies on it, and the image stays reproducible.
         let options = ImportOptions {
             created_at: options.created_at.or(newest),
@@ -58,6 +61,35 @@ impl Store {
         let references = reference.into().into_iter().cloned().collect();
         batch.commit(vec![NewImage::named(digest, references)])?;
         self.info(digest)
+    }
+}
+
+/// Stores and checks the tar of a root filesystem. The grants are a staging area, and the tar.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct StageRootfs;
+
+/// What [`StageRootfs`] has stored.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct StagedRootfs {
+    blob: StagedFile,
+    diff_id: Digest,
+    /// The latest modification time of a member.
+    newest: Option<Timestamp>,
+}
+
+impl Job for StageRootfs {
+    const NAME: &'static str = "stage rootfs";
+    type Output = StagedRootfs;
+
+    fn run(self, session: &mut Session) -> std::result::Result<StagedRootfs, ApiError> {
+        let mut staging = StagingWriter::new(session.next_grant()?);
+        let mut source = to_storable(session.next_grant()?).map_err(ImageError::reading(WHAT))?;
+        let staged = staging
+            .create()?
+            .fill(|buffer| read_source(&mut source, buffer, WHAT))?;
+        let (diff_id, newest) = scan(&staged)?;
+        let blob = staging.keep(staged);
+        Ok(StagedRootfs { blob, diff_id, newest })
     }
 }
 

@@ -5,15 +5,17 @@
 //! dropped at the next start.
 //! **Invariant:** an image gets a layer only if its own blob matches that diff ID (`possession`).
 //!
-//! Layers are independent of each other, so several are unpacked in parallel, each with one decompression thread and
-//! one writer thread.
+//! Layers are independent of each other, so several are unpacked in parallel, each by a helper with a worker
+//! that decompresses.
 
 use std::collections::VecDeque;
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::thread;
 
+use gantry_archive::TarError;
+use gantry_helper::{Grant, with_input};
 use gantry_image_spec::Descriptor;
 use gantry_model::Digest;
 
@@ -21,12 +23,9 @@ use crate::blobs::{check_digest, create_layer_dir};
 use crate::catalog::Entry;
 use crate::error::{ImageError, Result};
 use crate::keyed_lock::KeyedGuard;
-use crate::layer_files::tree_digest;
 use crate::layer_record::{LayerRecord, LayerStats, chain_ids, measure};
-use crate::limits::Limits;
-use crate::pipeline::with_decompressed;
 use crate::store::{Store, lookup};
-use crate::unpack::unpack_layer;
+use crate::unpack::{UnpackLayer, UnpackedLayer};
 
 /// Maximum number of layers unpacked in parallel. More threads than CPUs help only while some wait for the disk.
 const PARALLEL_LAYERS_MAX: usize = 4;
@@ -91,15 +90,35 @@ impl Drop for StagedLayer<'_> {
 }
 
 impl StagedLayer<'_> {
-    /// Extracts the decompressed tar from `plain` and moves the layer into place.
-    pub(crate) fn extract(self, plain: impl Read) -> Result<()> {
-        let what = format!("layer {}", self.layer.blob.digest);
-        let similar = self.store.open_similar_layers(&self.layer);
-        let (found, extent) = unpack_layer(plain, &self.tmp, &what, Limits::layer(self.layer.blob.size), similar)?;
-        check_digest(&format!("{what} (decompressed)"), self.layer.diff_id, found)?;
-        // Without a blob, this is the only time at which the files are known to be those of the tar.
-        let digest = self.is_assembled.then(|| tree_digest(&self.tmp)).transpose();
-        let tree_digest = digest.map_err(ImageError::io("read", &self.tmp))?;
+    /// Has a helper unpack the layer's tar, which may be compressed.
+    fn unpack(&self, tar: Grant) -> Result<UnpackedLayer> {
+        let similar = self.store.similar_layer_dirs(&self.layer);
+        let (destination, root) = self.store.destination(&self.tmp, &similar)?;
+        let job = UnpackLayer {
+            destination,
+            blob: self.layer.blob.digest,
+            blob_bytes: self.layer.blob.size,
+            // Without a blob, this is the only time at which the files are known to be those of the tar.
+            wants_tree_digest: self.is_assembled,
+        };
+        self.store.run_job(&job, [root, tar])
+    }
+
+    /// Unpacks a tar as it is read, and moves the layer into place if `source` can be read to its end.
+    pub(crate) fn extract(self, mut source: impl Read) -> Result<()> {
+        let failed = |error| ImageError::Archive {
+            what: format!("layer {}", self.layer.blob.digest),
+            source: TarError::Read(error),
+        };
+        let unpacked = with_input(&mut source, |tar| self.unpack(tar)).map_err(failed)??;
+        // A blob is verified only at its end, which a decoder need not reach.
+        io::copy(&mut source, &mut io::sink()).map_err(failed)?;
+        self.install(&unpacked)
+    }
+
+    fn install(self, unpacked: &UnpackedLayer) -> Result<()> {
+        let what = format!("layer {} (decompressed)", self.layer.blob.digest);
+        check_digest(&what, self.layer.diff_id, unpacked.diff_id)?;
         let blobs = &self.store.blobs;
         let _guard = self
             .guard
@@ -110,8 +129,8 @@ impl StagedLayer<'_> {
         }
         let record = LayerRecord {
             is_assembled: self.is_assembled,
-            tree_digest,
-            ..self.layer.record(extent)
+            tree_digest: unpacked.tree_digest,
+            ..self.layer.record(unpacked.extent)
         };
         blobs.install_layer(&self.tmp, self.layer.chain, &record, &self.store.boot_id)
     }
@@ -245,7 +264,8 @@ impl Store {
                 false => self.check_diff_id(&layer.blob, layer.diff_id),
             };
         };
-        with_decompressed(self.blobs.open_blob(digest)?, |plain| staged.extract(plain))
+        let unpacked = staged.unpack(Grant::descriptor(self.blobs.open_blob(digest)?))?;
+        staged.install(&unpacked)
     }
 
     /// Recreates the missing or corrupt record of an unpacked layer.

@@ -21,7 +21,6 @@ use serde::{Deserialize, Serialize};
 use crate::blobs::create_dir;
 use crate::document::{invalid, to_json, trusted_json};
 use crate::error::{ImageError, Result};
-use crate::meter::LayerMeter;
 
 const LEASES: &str = "leases";
 const ROOTS: &str = "roots";
@@ -64,7 +63,6 @@ pub struct Lease {
     persistence: Persistence,
     is_detached: bool,
     leases: Arc<Leases>,
-    meter: Option<Box<dyn LayerMeter>>,
 }
 
 /// Where a lease is stored.
@@ -75,17 +73,6 @@ enum Persistence {
 }
 
 impl Lease {
-    /// Charges `meter` for the layers that are committed or compressed under this lease.
-    #[must_use]
-    pub fn with_meter(mut self, meter: Box<dyn LayerMeter>) -> Self {
-        self.meter = Some(meter);
-        self
-    }
-
-    pub(crate) fn layer_meter(&self) -> Option<Box<dyn LayerMeter>> {
-        self.meter.as_ref().map(|meter| meter.for_next_layer())
-    }
-
     /// Adds an object to the lease. The object need not exist yet.
     ///
     /// # Errors
@@ -206,7 +193,6 @@ impl Leases {
             persistence,
             is_detached: false,
             leases: Arc::clone(self),
-            meter: None,
         }
     }
 

@@ -27,6 +27,7 @@ mod gzip;
 mod import;
 mod incoming;
 mod inspect;
+mod jobs;
 mod keyed_lock;
 mod layer_files;
 mod layer_record;
@@ -36,7 +37,6 @@ pub mod limits;
 mod load;
 mod lower_dirs;
 mod manifests;
-mod meter;
 mod open_uploads;
 mod parse_slots;
 mod pipeline;
@@ -51,6 +51,7 @@ mod replace;
 mod save;
 mod seal;
 mod similar;
+mod staging;
 mod store;
 mod unpack;
 mod uploads;
@@ -58,9 +59,10 @@ mod usage;
 mod verified;
 mod verify;
 mod verify_layers;
+mod workspace;
 mod write;
 
-pub use commit::{CommittedLayer, LayerCompression, UpperLayer, Workspace};
+pub use commit::{CommittedLayer, LayerCompression, UpperLayer};
 pub use config::{ImageConfig, ImportOptions, rfc3339};
 pub use delta::{BlockKey, DeltaBase, is_delta_of};
 pub use document::parse_config;
@@ -78,10 +80,24 @@ pub use layer_record::chain_id;
 pub use lease::{GcNode, Lease, LeaseRecord};
 pub use load::archive_references;
 pub use manifests::ManifestInfo;
-pub use meter::LayerMeter;
 pub use open_uploads::UploadId;
 pub use save::Format;
 pub use store::{ImageInfo, Selector, Store};
 pub use usage::{ImageUsage, StoreUsage};
 pub use verified::VerifiedReader;
+pub use workspace::Workspace;
 pub use write::{ImageDraft, IndexDraft, ManifestFormat};
+
+use gantry_helper::Handler;
+
+/// The jobs that the store sends to its helpers.
+pub const JOBS: &[Handler] = &[
+    Handler::of::<unpack::UnpackLayer>(),
+    Handler::of::<repack::RepackLayer>(),
+    Handler::of::<repack::HashInPlace>(),
+    Handler::of::<commit::PackLayer>(),
+    Handler::of::<possession::HashLayer>(),
+    Handler::of::<import::StageRootfs>(),
+    Handler::of::<load::StageArchive>(),
+    Handler::of::<flatten::Flatten>(),
+];

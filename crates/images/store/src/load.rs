@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
 use gantry_archive::{Kind, PathError, TarError, TarReader, clean};
+use gantry_helper::{Job, Session, with_input};
 use gantry_image_spec::{CONFIG_OCI, Descriptor, host_architecture};
-use gantry_model::{Digest, ImageReference};
-use serde::Deserialize;
+use gantry_model::{ApiError, Digest, ImageReference};
+use serde::{Deserialize, Serialize};
 
 use crate::batch::{Batch, NewImage};
 use crate::blobs::{StagedBlob, check_digest};
@@ -18,6 +19,7 @@ use crate::config::ImageConfig;
 use crate::document::{Document, Index, Manifest, invalid, json, to_json};
 use crate::error::{ImageError, Result};
 use crate::limits::{DOCUMENT_BYTES_MAX, IMAGE_LAYERS_MAX, INDEX_DEPTH_MAX, Limits};
+use crate::staging::{StagedFile, StagingArea, StagingWriter};
 use crate::store::{ImageInfo, Store};
 use gantry_archive::compression::{Compression, decompress, to_storable};
 
@@ -43,7 +45,7 @@ struct DockerImage {
 }
 
 /// Whether the sender of an archive may use what the store already has.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Sender {
     Trusted,
     Untrusted,
@@ -148,8 +150,50 @@ impl Store {
     }
 
     fn stage_archive(&self, source: impl Read, sender: Sender) -> Result<ArchiveFiles> {
+        let staging = StagingArea::new(self);
+        let area = staging.grant()?;
+        let read = with_input(source, |tar| self.run_job(&StageArchive(sender), [area, tar]));
+        let listing = read.map_err(|error| archive_error(TarError::Read(error)))??;
+        let mut files = ArchiveFiles {
+            links: listing.links,
+            ..ArchiveFiles::default()
+        };
+        for (path, file) in listing.files {
+            let staged = staging.take(&file)?;
+            files.by_digest.insert(staged.digest, path.clone());
+            files.by_path.insert(path, staged);
+        }
+        Ok(files)
+    }
+}
+
+/// Stores the files of an archive. The grants are a staging area, and the archive.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct StageArchive(Sender);
+
+/// The files that [`StageArchive`] has stored, in the order of the archive, and the targets of its links.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct ArchiveListing {
+    files: Vec<(String, StagedFile)>,
+    links: BTreeMap<String, String>,
+}
+
+impl Job for StageArchive {
+    const NAME: &'static str = "stage archive";
+    const OUTPUT_BYTES_MAX: usize = Sender::Trusted.listing_bytes_max();
+    type Output = ArchiveListing;
+
+    fn run(self, session: &mut Session) -> std::result::Result<ArchiveListing, ApiError> {
+        let staging = StagingWriter::new(session.next_grant()?);
+        Ok(self.stage(session.next_grant()?, staging)?)
+    }
+}
+
+impl StageArchive {
+    fn stage(self, source: impl Read, mut staging: StagingWriter) -> Result<ArchiveListing> {
+        let Self(sender) = self;
         let mut tar = open_archive(source)?;
-        let mut files = ArchiveFiles::default();
+        let mut files = ArchiveListing::default();
         let mut listing_bytes = 0;
         while let Some(member) = tar.next_member().map_err(archive_error)? {
             // A path is kept twice: by digest for a file, and as the start of the target for a link.
@@ -160,11 +204,10 @@ impl Store {
             let path = archive_path(&member.path, b"").map_err(|reason| unsafe_path(&member.name(), reason))?;
             match member.kind {
                 Kind::File if member.sparse.is_none() => {
-                    let staged = self
-                        .blobs
-                        .stage(|buffer| tar.read_body(buffer).map_err(archive_error))?;
-                    files.by_digest.insert(staged.digest, path.clone());
-                    files.by_path.insert(path, staged);
+                    let staged = staging
+                        .create()?
+                        .fill(|buffer| tar.read_body(buffer).map_err(archive_error))?;
+                    files.files.push((path, staging.keep(staged)));
                 }
                 Kind::Symlink | Kind::HardLink => {
                     let dir = match member.kind {

@@ -15,9 +15,11 @@ use std::io::{self, Read};
 
 use gantry_archive::compression::decompress;
 use gantry_archive::limits::TAR_BLOCK_BYTES;
+use gantry_helper::{Grant, Job, Session};
 use gantry_image_spec::{Descriptor, HashingReader, digest_of};
-use gantry_model::{Digest, ImageReference};
+use gantry_model::{ApiError, Digest, ImageReference};
 use rustix::fs::{XattrFlags, getxattr, setxattr};
+use serde::{Deserialize, Serialize};
 
 use crate::blobs::check_digest;
 use crate::document::invalid;
@@ -67,8 +69,13 @@ impl Store {
         diff_id: Digest,
     ) -> Result<Option<Descriptor>> {
         let mark = diff_id_mark(diff_id);
-        if self.has_mark(named.digest, &mark) || self.check_diff_id(named, diff_id).is_ok() {
+        if self.has_mark(named.digest, &mark) {
             return Ok(Some(named.clone()));
+        }
+        match self.check_diff_id(named, diff_id) {
+            Ok(()) => return Ok(Some(named.clone())),
+            Err(error @ ImageError::Helper(_)) => return Err(error),
+            Err(_) => {}
         }
         let mut blobs = self.blobs.list_blobs()?.into_iter();
         let Some(blob) = blobs.find(|blob| *blob == diff_id || self.has_mark(*blob, &mark)) else {
@@ -98,11 +105,12 @@ impl Store {
     pub(crate) fn check_diff_id(&self, layer: &Descriptor, diff_id: Digest) -> Result<()> {
         let blob = layer.digest;
         let what = format!("layer {blob} (decompressed)");
-        let failed = |error: io::Error| ImageError::reading(what.clone())(error);
-        let (_, plain) = decompress(self.blobs.open_blob(blob)?).map_err(failed)?;
-        let mut hashing = HashingReader::new(plain.take(Limits::layer(layer.size).bytes));
-        let bytes = io::copy(&mut hashing, &mut io::sink()).map_err(failed)?;
-        check_digest(&what, diff_id, hashing.digest())?;
+        let job = HashLayer {
+            blob,
+            blob_bytes: layer.size,
+        };
+        let HashedLayer { digest, bytes } = self.run_job(&job, [Grant::descriptor(self.blobs.open_blob(blob)?)])?;
+        check_digest(&what, diff_id, digest)?;
         if (1..TAR_BLOCK_BYTES as u64).contains(&bytes) {
             return Err(invalid(what, "is shorter than one tar header"));
         }
@@ -119,6 +127,34 @@ impl Store {
     fn has_mark(&self, blob: Digest, mark: &str) -> bool {
         let mut value = [0_u8; 1];
         getxattr(self.blobs.path(blob), mark, &mut value[..]).is_ok()
+    }
+}
+
+/// Decompresses and hashes a layer's blob, which is the grant.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct HashLayer {
+    blob: Digest,
+    blob_bytes: Option<u64>,
+}
+
+/// The digest and size of a decompressed layer.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct HashedLayer {
+    digest: Digest,
+    bytes: u64,
+}
+
+impl Job for HashLayer {
+    const NAME: &'static str = "hash layer";
+    type Output = HashedLayer;
+
+    fn run(self, session: &mut Session) -> std::result::Result<HashedLayer, ApiError> {
+        let failed = |error| ImageError::reading(format!("layer {} (decompressed)", self.blob))(error);
+        let (_, plain) = decompress(session.next_grant()?).map_err(failed)?;
+        let mut hashing = HashingReader::new(plain.take(Limits::layer(self.blob_bytes).bytes));
+        let bytes = io::copy(&mut hashing, &mut io::sink()).map_err(failed)?;
+        let digest = hashing.digest();
+        Ok(HashedLayer { digest, bytes })
     }
 }
 

@@ -1,6 +1,6 @@
 //! `Store::resume_layer`: unpacks a layer while it is being received, so that a pull makes a single pass over the data.
 //!
-//! The caller's thread writes and hashes the blob, a second thread decompresses it, and a third writes the files.
+//! The caller's thread writes and hashes the blob, and a second thread passes it to a helper, which writes the files.
 //!
 //! **Invariant:** a layer corrupted in transit is reported as such, regardless of the resulting tar errors, and is
 //! discarded entirely. An interrupted layer is kept as a partial blob, as with [`Store::resume_blob`].
@@ -21,7 +21,6 @@ use crate::incoming::IncomingBlob;
 use crate::keyed_lock::KeyedGuard;
 use crate::layers::{LayerPlan, plan};
 use crate::lease::{GcNode, Lease};
-use crate::pipeline::with_decompressed;
 use crate::store::Store;
 
 /// How long a transfer waits for another of the same blob before it receives a copy of its own. Any registry can list any blob, and
@@ -104,9 +103,7 @@ impl Store {
             return Ok(());
         }
         let staged = self.stage_layer(LayerPlan { previous, ..layer }, None)?;
-        // The layer's record will name the blob as its source, and a decoder need not read to the verified end.
-        let verified_end = incoming.reader(u64::MAX);
-        with_decompressed(incoming.reader(0), |plain| staged.extract(plain.chain(verified_end)))
+        staged.extract(incoming.reader(0))
     }
 
     /// Locks a blob's partial download. Returns `None` if another transfer is slow to release it, and this one does not need it.

@@ -11,26 +11,23 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 use gantry_archive::inherit_directories;
+use gantry_helper::Grant;
 use gantry_model::{Digest, DurationMs};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use crate::commit::Workspace;
 use crate::diff::DiffMode;
 use crate::error::{ImageError, Result};
 use crate::gc::mark;
 use crate::layer_record::LayerRecord;
 use crate::lease::{GcNode, Lease, replace};
-use crate::limits::Limits;
-use crate::pipeline::with_decompressed;
-use crate::repack::copy_through_tar;
 use crate::store::{Store, lookup};
-use crate::unpack::unpack_layer;
+use crate::unpack::UnpackLayer;
+use crate::workspace::Workspace;
 
 /// Longer than any layer takes to copy. The lease ends with the operation or the process.
 const LEASE_TTL: DurationMs = DurationMs::secs(24 * 3600);
@@ -82,10 +79,12 @@ impl Store {
         let mut outcome = Ok(None);
         for source in self.tar_sources(chain, record) {
             let copy = self.empty_copy()?;
-            let similar = File::open(&dir).into_iter().filter(|_| record.is_sealed);
-            match self.unpack_source(source, &dir, &copy.path, similar.map(OwnedFd::from).collect()) {
+            let similar = Vec::from_iter(record.is_sealed.then(|| dir.clone()));
+            match self.unpack_source(source, &dir, &copy.path, &similar) {
                 Ok(found) if found == record.diff_id => return Ok(Some(copy)),
                 Ok(_) => {}
+                // A cancelled build must not make a layer seem beyond repair.
+                Err(error @ ImageError::Helper(_)) => return Err(error),
                 Err(error) if error.is_disk_full() => outcome = Err(error),
                 Err(error) => tracing::debug!(%error, %chain, "failed to unpack a layer again from one of its sources"),
             }
@@ -106,16 +105,19 @@ impl Store {
     }
 
     /// Unpacks a tar of the layer in `dir` into `target`, and returns its digest.
-    fn unpack_source(&self, source: TarSource, dir: &Path, target: &Path, similar: Vec<OwnedFd>) -> Result<Digest> {
+    fn unpack_source(&self, source: TarSource, dir: &Path, target: &Path, similar: &[PathBuf]) -> Result<Digest> {
         let TarSource::Blob(blob) = source else {
-            return Ok(copy_through_tar(dir, DiffMode::ReadOnly, None, target, similar)?.diff_id);
+            return Ok(self.repack(dir, DiffMode::ReadOnly, target, similar)?.diff_id);
         };
-        let what = format!("layer {blob}");
-        let limits = Limits::layer(self.blobs.size(blob));
-        let unpacked = with_decompressed(self.blobs.open_blob(blob)?, |plain| {
-            unpack_layer(plain, target, &what, limits, similar)
-        });
-        Ok(unpacked?.0)
+        let tar = Grant::descriptor(self.blobs.open_blob(blob)?);
+        let (destination, root) = self.destination(target, similar)?;
+        let job = UnpackLayer {
+            destination,
+            blob,
+            blob_bytes: self.blobs.size(blob),
+            wants_tree_digest: false,
+        };
+        Ok(self.run_job(&job, [root, tar])?.diff_id)
     }
 
     /// Makes `copy` the directory of a layer, and retires the old one. The caller holds the layer's lock.

@@ -5,8 +5,7 @@
 //! **Invariant:** a layer shares files only with its previous version and with itself on another parent. A container can see that a file
 //! is shared, and could otherwise confirm a guess about the image of another namespace.
 
-use std::fs::File;
-use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 
 use gantry_model::Digest;
 
@@ -49,13 +48,9 @@ impl Store {
         lookup(&self.state().catalog, image).map_or_else(|_| Vec::new(), |(_, entry)| entry.chain.clone())
     }
 
-    /// Opens the layers with which `layer` may share files.
-    pub(crate) fn open_similar_layers(&self, layer: &LayerPlan) -> Vec<OwnedFd> {
-        let mut similar = self.similar_layers(layer, self.blobs.list_layers().unwrap_or_default());
-        similar.retain(|chain| self.blobs.layer_record(*chain).is_some_and(|record| record.is_sealed));
-        let opened = similar
-            .into_iter()
-            .flat_map(|chain| File::open(self.blobs.layer_path(chain)));
-        opened.map(OwnedFd::from).collect()
+    /// Returns the directories of the layers with which `layer` may share files.
+    pub(crate) fn similar_layer_dirs(&self, layer: &LayerPlan) -> Vec<PathBuf> {
+        let similar = self.similar_layers(layer, self.blobs.list_layers().unwrap_or_default());
+        similar.into_iter().map(|chain| self.blobs.layer_path(chain)).collect()
     }
 }

@@ -25,6 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use gantry_env::{Env, System, WriteOptions, write_checksummed};
+use gantry_helper::Helpers;
 use gantry_image_spec::{Descriptor, Platform};
 use gantry_model::{ByteSize, Digest, DurationMs, ImageReference, Timestamp};
 use rustix::fs::{FlockOperation, flock};
@@ -126,6 +127,20 @@ impl State {
 
 /// A node's image store, shared by reference between threads. Every method performs blocking I/O.
 pub struct Store {
+    shared: Arc<SharedStore>,
+    helpers: Helpers,
+}
+
+impl std::ops::Deref for Store {
+    type Target = SharedStore;
+
+    fn deref(&self) -> &SharedStore {
+        &self.shared
+    }
+}
+
+/// What all handles of a [`Store`] share. It stays open until the last is dropped.
+pub struct SharedStore {
     pub(crate) dir: PathBuf,
     pub(crate) blobs: Blobs,
     pub(crate) env: Arc<dyn Env>,
@@ -188,7 +203,7 @@ impl Store {
         // Check the format before clearing anything: a newer version may use those directories differently.
         let catalog = Catalog::load(dir)?;
         let has_catalog = catalog.is_some();
-        let store = Self {
+        let shared = SharedStore {
             dir: dir.to_path_buf(),
             blobs: Blobs::open(dir)?,
             leases: Arc::new(Leases::load(dir, Arc::clone(&env))?),
@@ -207,12 +222,29 @@ impl Store {
             deltas: RecentDeltas::default(),
             _lock: lock,
         };
+        let store = Self {
+            shared: Arc::new(shared),
+            helpers: Helpers::default(),
+        };
         store.drop_unsynced_layers()?;
         store.find_unsealed_layers()?;
         if !has_catalog {
             store.rebuild_catalog()?;
         }
         Ok(store)
+    }
+
+    /// Returns another handle of this store, whose unpacking, packing and importing is done by `helpers`.
+    #[must_use]
+    pub fn with_helpers(&self, helpers: Helpers) -> Self {
+        let shared = Arc::clone(&self.shared);
+        Self { shared, helpers }
+    }
+
+    /// Returns the helpers of this handle.
+    #[must_use]
+    pub const fn helpers(&self) -> &Helpers {
+        &self.helpers
     }
 
     /// Creates a lease. Content written under it is retained until the lease is dropped, or until `ttl` expires after a

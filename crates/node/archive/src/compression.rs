@@ -10,12 +10,13 @@ use std::sync::{Mutex, PoisonError};
 
 use gantry_worker::Worker;
 pub use gantry_worker::is_failure as is_worker_failure;
+use serde::{Deserialize, Serialize};
 
 use self::worker::Decoded;
 pub use self::worker::{JOB as WORKER_JOB, run as run_worker};
 
 /// The compression of a stream.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Compression {
     /// Uncompressed.
     None,

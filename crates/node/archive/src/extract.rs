@@ -109,6 +109,17 @@ pub(crate) enum Failure {
     System(io::Error),
 }
 
+impl Failure {
+    fn of(self, member: &Member) -> ExtractError {
+        let member = member.name();
+        match self {
+            Self::Tar(error) => error.into(),
+            Self::Unsafe(reason) => TarError::Unsafe { member, reason }.into(),
+            Self::System(source) => ExtractError::Member { member, source },
+        }
+    }
+}
+
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         Self::System(error)
@@ -190,14 +201,20 @@ impl<'a> Extractor<'a> {
         if self.retained_bytes > RETAINED_BYTES_MAX {
             self.finish_early(member)?;
         }
-        self.member(member, tar).map_err(|failure| {
-            let member = member.name();
-            match failure {
-                Failure::Tar(error) => error.into(),
-                Failure::Unsafe(reason) => TarError::Unsafe { member, reason }.into(),
-                Failure::System(source) => ExtractError::Member { member, source },
-            }
-        })
+        self.member(member, tar).map_err(|failure| failure.of(member))
+    }
+
+    /// Opens the directory in which the next call of [`Self::extract`] creates `member`, even if a container replaces it in between.
+    /// Returns `None` for the destination itself.
+    ///
+    /// # Errors
+    /// Fails if the member is unsafe, or on a file system error.
+    pub fn directory_of(&mut self, member: &Member) -> Result<Option<Rc<OwnedFd>>, ExtractError> {
+        let Some(path) = self.path_of(&member.path).map_err(|failure| failure.of(member))? else {
+            return Ok(None);
+        };
+        let directory = self.parent(path.parent().unwrap_or(Path::new("")));
+        directory.map(Some).map_err(|error| Failure::System(error).of(member))
     }
 
     /// Sets the final modes and times of the directories, innermost first.
@@ -207,12 +224,6 @@ impl<'a> Extractor<'a> {
     pub fn finish(self) -> Result<ExtractStats, ExtractError> {
         self.finish_directories(&self.directories)?;
         Ok(self.stats)
-    }
-
-    /// Returns the estimated memory that is kept for [`Self::finish`]. It stays within about 32 MiB.
-    #[must_use]
-    pub const fn retained_bytes(&self) -> usize {
-        self.retained_bytes
     }
 
     /// Frees memory by finishing the directories that do not contain the `next` member. An archive in depth-first order never

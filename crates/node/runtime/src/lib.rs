@@ -36,7 +36,7 @@ mod shimless;
 mod sysctl;
 pub mod termination;
 
-pub use archive::{CopyError, CopyInOptions, PathStat};
+pub use archive::{COPY_JOBS, CopyError, CopyInOptions, PathStat};
 pub use capability::bit as capability_bit;
 pub use changes::{ChangeKind, FileChange};
 pub use embed::{install_shim, install_verified_shim};

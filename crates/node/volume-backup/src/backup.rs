@@ -106,13 +106,14 @@ struct Backup<'a> {
 
 impl<'a> Backup<'a> {
     fn new(store: &'a Store, lock: &'a Lock<'a>, request: &'a BackupRequest<'a>) -> Result<Self> {
+        let root = scan::reopen(request.root)?;
         Ok(Self {
             request,
             archiver: Archiver::new(store, request.scratch, request.cancel)?,
             writer: Writer::new(store, lock),
-            root: scan::reopen(request.root)?,
             drafts: Spool::new(request.scratch)?,
-            clones: clone_directory(request.scratch),
+            clones: clone_directory(request.scratch, &root),
+            root,
             latest: None,
             flush: None,
             time: crate::now(),
@@ -221,13 +222,15 @@ impl<'a> Backup<'a> {
     }
 }
 
-/// Creates a directory for clones, if the file system supports them and has room for them.
-fn clone_directory(scratch: &Path) -> Option<TempDir> {
+/// Creates a directory for clones of the files in `root`, if the file system supports them and has room for them.
+fn clone_directory(scratch: &Path, root: &File) -> Option<TempDir> {
     let status = rustix::fs::statvfs(scratch).ok()?;
     let has_room = status.f_bavail.saturating_mul(status.f_frsize) >= CLONE_FREE_BYTES_MIN;
     let directory = TempDir::new_in(scratch).ok().filter(|_| has_room)?;
     let probe = tempfile::tempfile_in(directory.path()).ok()?;
-    scan::clone(&probe, &directory.path().join("probe")).then_some(directory)
+    // No clone crosses file systems, and before Linux 5.18 none crosses mounts. The kernel checks that before the type of the source.
+    let is_reachable = rustix::fs::ioctl_ficlone(&probe, root) != Err(rustix::io::Errno::XDEV);
+    (is_reachable && scan::clone(&probe, &directory.path().join("probe"))).then_some(directory)
 }
 
 /// Runs `work` between a freeze and a thaw. The writers are also thawed after a panic.

@@ -473,6 +473,13 @@ fn a_restored_cluster_removes_no_snapshot_by_an_older_retention() {
 /// Matches the processes that have a repository open.
 const REPOSITORY_PROCESS: &str = "gantry worker repository";
 
+/// CHOWN, DAC_OVERRIDE, FOWNER, FSETID, SYS_ADMIN, MKNOD and SETFCAP.
+const HELPER_CAPABILITIES: u64 = 0x8820_001b;
+
+/// Prints the CPU time that backups have used during freezes below the parent cgroup `$1`, with cgroup v1 or v2.
+const UNTHROTTLED_CPU: &str = "cd /sys/fs/cgroup
+    if [ -d cpuacct ]; then cat cpuacct/$1/unthrottled/cpuacct.usage; else sed -n 's/^usage_usec //p' $1/unthrottled/cpu.stat; fi";
+
 /// Sets the limit of the memory cgroup of process `$1` to `$2` bytes, with cgroup v1 or v2.
 const SET_MEMORY_LIMIT: &str = r#"group=$(sed -n 's/^[0-9]*:memory://p' /proc/$1/cgroup)
     if [ "$group" ]; then cd /sys/fs/cgroup/memory$group; echo 0 >memory.swappiness; echo $2 >memory.limit_in_bytes
@@ -492,8 +499,7 @@ fn start_held_backup(site: &Site) -> (std::process::Child, String) {
     let mut command = site.cluster.command("h1", &["volume", "backup", "shop_data"]);
     let client = command.stderr(Stdio::piped()).spawn().expect("the client starts");
     site.run("test -e /data/in-backup");
-    let pid = site.cluster.lab.exec("h2", &["pgrep", "-nfx", REPOSITORY_PROCESS]).ok();
-    (client, pid.trim().to_string())
+    (client, site.cluster.lab.until_helper("h2", "repository", "ns-shop"))
 }
 
 #[test]
@@ -501,7 +507,14 @@ fn a_repository_beyond_the_memory_limit_fails_only_its_own_requests() {
     let site = start_with_waiting_hook();
     let lab = &site.cluster.lab;
     let (client, pid) = start_held_backup(&site);
-    lab.until_memory_is_limited("h2", &pid);
+    lab.assert_is_helper("h2", &pid, HELPER_CAPABILITIES);
+    let parent = format!("gantry-{}-h2", lab.name());
+    let unthrottled = lab.exec("h2", &["sh", "-ec", UNTHROTTLED_CPU, "sh", &parent]).ok();
+    assert_ne!(
+        unthrottled.trim(),
+        "0",
+        "the first backup has left the namespace's limits for its freeze"
+    );
     // A lower limit stands in for a larger repository.
     let _ = lab.exec("h2", &["sh", "-ec", SET_MEMORY_LIMIT, "sh", &pid, "64M"]).ok();
     let oversized = site.repository.join("snapshots").join("0".repeat(64));

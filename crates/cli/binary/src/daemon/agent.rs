@@ -78,6 +78,12 @@ pub struct NodeArgs {
     /// Limit on the processes and threads of pods, build steps and other containers that set none (-1 for unlimited)
     #[arg(long, value_name = "COUNT", allow_negative_numbers = true, value_parser = pids_limit, default_value_t = PIDS_DEFAULT)]
     default_pids_limit: u32,
+    /// Memory that the builds, imports, copies and backups of one namespace share [default: half of the node's]
+    #[arg(long, value_name = "BYTES")]
+    work_memory_limit: Option<ByteSize>,
+    /// CPU that the builds, imports, copies and backups of one namespace share [default: no limit]
+    #[arg(long, value_name = "CORES")]
+    work_cpu_limit: Option<MilliCpu>,
     /// CPU reserved for the system and unavailable to replica reservations
     #[arg(long, value_name = "CORES", default_value_t = AgentConfig::default().reserve_cpu)]
     reserve_cpu: MilliCpu,
@@ -195,6 +201,8 @@ impl NodeArgs {
             docker_socket: self.docker_socket.0,
             userns: self.userns,
             default_pids_limit: self.default_pids_limit,
+            work_memory_limit: self.work_memory_limit,
+            work_cpu_limit: self.work_cpu_limit,
             reserve_cpu: self.reserve_cpu,
             reserve_memory: self.reserve_memory,
             max_replicas: self.max_replicas,

@@ -24,7 +24,6 @@ pub fn run_if_invoked() -> Option<Outcome> {
         ("network", "dns-broker") => {
             Some(gantry_agent::run_dns_broker(gantry_agent::confine_dns_broker).map_err(Failure::from))
         }
-        ("worker", gantry_agent::REPOSITORY_JOB) => Some(gantry_agent::run_repository_process().map_err(Failure::from)),
         ("worker", job) => Some(gantry_agent::run_worker(job).map_err(Failure::from)),
         _ => None,
     }

@@ -5,11 +5,10 @@ use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
 
-use gantry_archive::compression::{decompress, is_worker_failure, to_storable};
+use gantry_archive::compression::{decompress_any, is_worker_failure};
 use gantry_archive::limits::Limits;
 use gantry_archive::{ExtractError, ExtractOptions, Extractor, TarReader, is_tar_header};
 
-use crate::allowance::Allowance;
 use crate::copy::{Owner, ensure_dir};
 use crate::error::{BuildError, Result};
 use crate::overlay::View;
@@ -17,19 +16,12 @@ use crate::overlay::View;
 /// Size of a tar block.
 const BLOCK: usize = 512;
 
-/// Decompresses a file. Every stage is charged, because a decoder can consume any amount of input without producing output.
-fn content<'a>(file: &'a File, allowance: &'a Allowance) -> io::Result<impl Read + 'a> {
-    let storable = to_storable(allowance.reader(file))?;
-    let (_, plain) = decompress(allowance.reader(storable))?;
-    Ok(allowance.reader(plain))
-}
-
 /// Whether the file is an archive that `ADD` extracts. Rewinds the file.
-pub(crate) fn is_archive(file: &mut File, allowance: &Allowance) -> io::Result<bool> {
+pub(crate) fn is_archive(file: &mut File) -> io::Result<bool> {
     file.rewind()?;
     let mut block = Vec::new();
     // A file that cannot be decompressed is not an archive and is copied unchanged.
-    let read = content(file, allowance).and_then(|reader| reader.take(BLOCK as u64).read_to_end(&mut block));
+    let read = decompress_any(&*file).and_then(|reader| reader.take(BLOCK as u64).read_to_end(&mut block));
     file.rewind()?;
     match read {
         Err(error) if is_worker_failure(&error) => Err(error),
@@ -38,19 +30,12 @@ pub(crate) fn is_archive(file: &mut File, allowance: &Allowance) -> io::Result<b
 }
 
 /// Extracts an archive into `destination`, creating it if needed. `owner` overrides the owners in the archive.
-pub(crate) fn unpack(
-    root: &View,
-    file: File,
-    name: &str,
-    destination: &str,
-    owner: Option<Owner>,
-    allowance: &Allowance,
-) -> Result<()> {
+pub(crate) fn unpack(root: &View, file: &File, name: &str, destination: &str, owner: Option<Owner>) -> Result<()> {
     let failed = |source| BuildError::Archive {
         name: name.to_string(),
         source,
     };
-    let reader = content(&file, allowance).map_err(failed)?;
+    let reader = decompress_any(file).map_err(failed)?;
     let extract_error = |error: ExtractError| failed(error.into());
     ensure_dir(root, Path::new(destination), owner)?;
     let owner = owner.map(|owner| (owner.uid, owner.gid));
@@ -61,10 +46,7 @@ pub(crate) fn unpack(
     };
     let mut extractor = Extractor::new(root, options);
     let mut tar = TarReader::new(reader, Limits::LAYER);
-    let mut memory = allowance.reservation();
     while let Some(mut member) = tar.next_member().map_err(|error| extract_error(error.into()))? {
-        allowance.charge_lookup(Path::new(&member.name()))?;
-        memory.grow_to(extractor.retained_bytes())?;
         (member.uid, member.gid) = owner.unwrap_or((member.uid, member.gid));
         extractor.extract(&member, &mut tar).map_err(extract_error)?;
     }

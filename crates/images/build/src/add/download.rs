@@ -21,38 +21,19 @@ use crate::cache::CachedDownload;
 use crate::cancel::Cancel;
 use crate::contents::Contents;
 use crate::error::{BuildError, Result};
-use crate::tree::{Node, NodeKind};
-
-/// Mode of a download, as in Docker.
-const MODE: u32 = 0o600;
 
 /// A downloaded file.
 #[derive(Debug)]
 pub(crate) struct Download {
     pub(crate) digest: Digest,
-    size: u64,
     /// Modification time in seconds since the epoch; 0 if the server did not send one.
-    modified: i64,
+    pub(crate) modified: i64,
     contents: Arc<Contents>,
 }
 
 impl Download {
     pub(crate) fn open(&self) -> Result<File> {
         self.contents.open_content(self.digest)
-    }
-
-    pub(crate) fn node(&self) -> Node {
-        Node {
-            kind: NodeKind::File {
-                size: self.size,
-                digest: Some(self.digest),
-            },
-            mode: MODE,
-            uid: 0,
-            gid: 0,
-            mtime: (self.modified, 0),
-            link: None,
-        }
     }
 }
 
@@ -77,7 +58,6 @@ impl CachedDownload {
         let modified = modified.and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
         Download {
             digest: self.digest,
-            size: self.size,
             modified: modified.map_or(0, |time| i64::try_from(time.as_secs()).unwrap_or(0)),
             contents: Arc::clone(contents),
         }

@@ -10,12 +10,8 @@ use gantry_archive::{EntryAt, Metadata, Resolve, ensure_directory};
 use nix::sys::stat::SFlag;
 
 use super::Owner;
-use crate::allowance::Allowance;
 use crate::error::{BuildError, Result};
 use crate::overlay::View;
-
-/// Bytes that are copied between two charges. A metered reader would prevent `copy_file_range(2)`.
-const CHUNK_BYTES: u64 = 16 << 20;
 
 /// A name in a directory of the destination.
 #[derive(Debug, Clone)]
@@ -65,14 +61,10 @@ impl Destination {
         }
     }
 
-    pub(crate) fn write_file(&self, mut content: impl Read, metadata: &Metadata, allowance: &Allowance) -> Result<()> {
+    pub(crate) fn write_file(&self, mut content: impl Read, metadata: &Metadata) -> Result<()> {
         self.remove_existing()?;
         let mut file = self.place.create_file().map_err(self.failed("create"))?;
-        let mut copied = CHUNK_BYTES;
-        while copied == CHUNK_BYTES {
-            copied = io::copy(&mut content.by_ref().take(CHUNK_BYTES), &mut file).map_err(self.failed("write"))?;
-            allowance.charge(copied)?;
-        }
+        io::copy(&mut content, &mut file).map_err(self.failed("write"))?;
         metadata.apply(file).map_err(self.failed("set the metadata of"))
     }
 

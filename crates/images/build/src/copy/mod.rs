@@ -25,8 +25,8 @@ use gantry_shim::users;
 use gantry_sys::path::open_in_root;
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
+use serde::{Deserialize, Serialize};
 
-use crate::allowance::{Allowance, Reservation};
 use crate::error::{BuildError, Result};
 use crate::overlay::View;
 use crate::tree::{ExcludeRules, Node, NodeKind, SourceMatch, Tree, Visit, Walk};
@@ -38,7 +38,7 @@ pub(crate) use destination::{Destination, ensure_dir};
 const INLINE_MODE: u32 = 0o644;
 
 /// A numeric user and group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Owner {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
@@ -46,7 +46,7 @@ pub(crate) struct Owner {
 
 impl Owner {
     /// Resolves `user[:group]` using the tree's account files. As in Docker, the GID defaults to the numeric UID.
-    pub(crate) fn look_up(accounts: Option<&View>, text: &str) -> Result<Self> {
+    pub(crate) fn look_up(accounts: &View, text: &str) -> Result<Self> {
         let (user, group) = match text.split_once(':') {
             Some((user, group)) => (user, Some(group).filter(|group| !group.is_empty())),
             None => (text, None),
@@ -55,9 +55,8 @@ impl Owner {
         if let (Ok(uid), Ok(gid)) = numbers {
             return Ok(Self { uid, gid });
         }
-        let read = |path: &str| accounts.map_or(Ok(String::new()), |view| read_accounts(view, path));
-        let passwd = read("etc/passwd")?;
-        let groups = read("etc/group")?;
+        let passwd = read_accounts(accounts, "etc/passwd")?;
+        let groups = read_accounts(accounts, "etc/group")?;
         let user = if user.is_empty() { "0" } else { user };
         let found = users::resolve((user, group), &[], false, &passwd, &groups);
         let found = found.map_err(|unknown| BuildError::Account(unknown.to_string()))?;
@@ -120,10 +119,8 @@ impl CopyOptions {
 pub(crate) struct Copier<'a> {
     root: &'a View,
     options: CopyOptions,
-    allowance: &'a Allowance,
     /// Destination of the first copy of each hard-linked file, by device and inode.
     linked: HashMap<(u64, u64), PathBuf>,
-    linked_memory: Reservation,
 }
 
 /// The type of an existing destination.
@@ -134,13 +131,11 @@ enum DestinationType {
 }
 
 impl<'a> Copier<'a> {
-    pub(crate) fn new(root: &'a View, options: CopyOptions, allowance: &'a Allowance) -> Self {
+    pub(crate) fn new(root: &'a View, options: CopyOptions) -> Self {
         Self {
             root,
             options,
-            allowance,
             linked: HashMap::new(),
-            linked_memory: allowance.reservation(),
         }
     }
 
@@ -181,7 +176,6 @@ impl<'a> Copier<'a> {
 
     /// Opens a destination directory, creating it if needed.
     pub(crate) fn dir(&self, path: &Path) -> Result<Rc<OwnedFd>> {
-        self.allowance.charge_lookup(path)?;
         ensure_dir(self.root, path, self.options.owner).map(Rc::new)
     }
 
@@ -192,7 +186,7 @@ impl<'a> Copier<'a> {
         };
         let name = picked.name.file_name().unwrap_or(OsStr::new(""));
         if !node.is_dir() {
-            if self.options.excluded.excludes(Path::new(name), self.allowance)? {
+            if self.options.excluded.excludes(Path::new(name)) {
                 return Ok(());
             }
             let dest = self.file_destination(destination, name)?;
@@ -306,7 +300,7 @@ impl<'a> Copier<'a> {
                 continue;
             }
             let excluded = &self.options.excluded;
-            if excluded.excludes(&entry.inside, self.allowance)?
+            if excluded.excludes(&entry.inside)
                 && !(entry.node.is_dir()
                     && excluded.has_exceptions()
                     && self.has_included_entries(tree, &entry.path, &entry.inside)?)
@@ -333,11 +327,7 @@ impl<'a> Copier<'a> {
                 if let Some(first) = node.link.and_then(|link| self.linked.get(&link)) {
                     return dest.link_to(self.root, first);
                 }
-                dest.write_file(
-                    tree.open(from)?,
-                    &self.options.meta(node, tree.attributes(from)?),
-                    self.allowance,
-                )?;
+                dest.write_file(tree.open(from)?, &self.options.meta(node, tree.attributes(from)?))?;
             }
             NodeKind::Link(target) => dest.create_symlink(target, &self.options.meta(node, Vec::new()))?,
             NodeKind::Special { format, device } => {
@@ -345,7 +335,6 @@ impl<'a> Copier<'a> {
             }
         }
         if let Some(link) = node.link {
-            self.linked_memory.add_path(&dest.path)?;
             self.linked.insert(link, dest.path);
         }
         Ok(())
@@ -355,11 +344,7 @@ impl<'a> Copier<'a> {
         let mut walk = Walk::new(tree, dir)?;
         while let Some(visit) = walk.step()? {
             let Visit::Entry(entry) = visit else { continue };
-            if !self
-                .options
-                .excluded
-                .excludes(&inside.join(&entry.inside), self.allowance)?
-            {
+            if !self.options.excluded.excludes(&inside.join(&entry.inside)) {
                 return Ok(true);
             }
             if entry.node.is_dir() {
@@ -380,10 +365,6 @@ impl<'a> Copier<'a> {
             mtime: now,
             link: None,
         };
-        dest.write_file(
-            file.content.as_bytes(),
-            &self.options.meta(&node, Vec::new()),
-            self.allowance,
-        )
+        dest.write_file(file.content.as_bytes(), &self.options.meta(&node, Vec::new()))
     }
 }

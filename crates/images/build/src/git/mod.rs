@@ -32,7 +32,7 @@ pub(crate) fn resolve_commit(work: &BuildJob<'_>, git: &GitSource) -> Result<Str
         return verify_commit(git, commit.to_string());
     }
     let wanted = git.reference.as_deref().unwrap_or("HEAD");
-    let workspace = work.builder.config.store.workspace();
+    let workspace = work.store.workspace();
     let dir = workspace.create_subdir("empty")?;
     let runner = Runner::new(work, &git.remote, &dir)?;
     let listed = runner.run(&["ls-remote", "--", &git.remote, wanted, &format!("{wanted}^{{}}")])?;

@@ -132,7 +132,7 @@ pub(super) fn run(work: &BuildJob<'_>, program: Program<'_>) -> Result<Output> {
             .map_or_else(|| config.networks.resolv_conf(), |attached| attached.resolv_conf()),
     };
     let user_ids = (!is_trusted).then(|| work.user_ids()).transpose()?;
-    let quota = work.enter_quota()?;
+    let cgroup = work.step_cgroup()?;
     let log = workspace.path()?.join("log");
     let input = LaunchInput {
         id: work.helper_id(),
@@ -171,7 +171,7 @@ pub(super) fn run(work: &BuildJob<'_>, program: Program<'_>) -> Result<Output> {
         },
         options: LaunchOptions {
             user_ids,
-            shared_cgroup: quota.as_ref().map(|quota| quota.name.clone()),
+            shared_cgroup: cgroup.as_ref().map(|cgroup| cgroup.name().to_string()),
             ..LaunchOptions::default()
         },
     };

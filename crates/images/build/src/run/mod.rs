@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 
 use gantry_dockerfile::{Network, Run, Security};
 use gantry_image_store::Workspace;
+use gantry_model::phase::Exit;
 use gantry_model::spec::{ContainerSpec, Resources, UserNamespace};
 use gantry_model::{ByteSize, Digest};
 use gantry_runtime::{
@@ -23,13 +24,17 @@ use gantry_runtime::{
 use crate::client::NetworkAttachment;
 use crate::error::{BuildError, Result};
 use crate::orphans::RunningRecord;
+use crate::overlay::grant_dir;
 use crate::work::BuildJob;
 
 use mounts::PreparedMounts;
 pub(crate) use output::Follower;
+pub(crate) use stubs::RemoveStubs;
 
 /// Default hostname of build containers, as in BuildKit.
 const HOSTNAME: &str = "buildkitsandbox";
+/// See `proc_pid_oom_score_adj(5)`.
+const OOM_SCORE_ADJ_MAX: i32 = 1000;
 /// Limit on a command's output buffered on disk. Output is forwarded immediately.
 const LOG_BYTES_MAX: ByteSize = ByteSize::mib(1 << 10);
 
@@ -59,7 +64,7 @@ pub(crate) fn run(
         pids_limit: Some(work.builder.config.pids_limit),
         ..Resources::default()
     };
-    let quota = work.enter_quota()?;
+    let cgroup = work.step_cgroup()?;
     let input = LaunchInput {
         id: work.container_id(step),
         bundle: bundle.clone(),
@@ -81,26 +86,31 @@ pub(crate) fn run(
         },
         options: LaunchOptions {
             user_ids: work.is_isolated().then(|| work.user_ids()).transpose()?,
-            shared_cgroup: quota.as_ref().map(|quota| quota.name.clone()),
+            shared_cgroup: cgroup.as_ref().map(|cgroup| cgroup.name().to_string()),
             ..LaunchOptions::default()
         },
     };
     work.cancel.check()?;
     let _running = RunningRecord::create(&work.builder.config.run_dir, &input)?;
     let plan = prepare(&input, &work.builder.config.layout)?;
-    let targets: Vec<PathBuf> = plan
-        .mounts
-        .iter()
-        .map(|mount| mount.target.clone())
-        .chain(prepared.mount_targets())
-        .collect();
-    let stubs = stubs::Stubs::before(&work.view(&lower, workspace)?, &targets, work.allowance)?;
+    let targets = plan.mounts.iter().map(|mount| mount.target.clone());
+    let stubs = RemoveStubs(targets.chain(prepared.mount_targets()).map(Into::into).collect());
     let upper = workspace.path()?.join("layer");
-    let result = run_container(work, step, &plan, (&log, &upper));
+    let exit = run_container(work, step, &plan, (&log, &upper));
     drop(prepared);
     drop(attached);
-    result?;
-    stubs.remove_from(&upper)?;
+    let exit = exit?;
+    if exit.code != 0 {
+        // With a quota, the namespace's own limit is the likely one.
+        let limited = cgroup.filter(|_| exit.oom_killed && work.request.limits.memory.is_none());
+        return Err(BuildError::Command {
+            code: exit.code,
+            oom_killed: exit.oom_killed,
+            hint: limited.map(|cgroup| cgroup.memory_hint()).unwrap_or_default(),
+        });
+    }
+    let below = work.view(&lower, workspace)?;
+    work.jobs().run(&stubs, [below.grant()?, grant_dir(&upper)?])?;
     Ok(upper)
 }
 
@@ -170,6 +180,8 @@ fn container(work: &BuildJob<'_>, run: &Run) -> ContainerSpec {
         },
         // The frames of a packet socket would pass the rules in the step's network namespace.
         cap_drop: Vec::from_iter(work.request.limits.restricts_network().then(|| "NET_RAW".to_string())),
+        // As for helpers, so that the kernel kills a namespace's build before a replica, and its largest process first.
+        oom_score_adj: work.request.namespace().map(|_| OOM_SCORE_ADJ_MAX),
         shm_size: work.request.spec.shm_size,
         ulimits: work.request.spec.ulimits.clone().into(),
         ..ContainerSpec::default()
@@ -190,7 +202,7 @@ fn image(run: &Run, prepared: &PreparedMounts<'_>) -> ImageDefaults {
 }
 
 /// Starts the container, forwards its output and waits for it to exit.
-fn run_container(work: &BuildJob<'_>, step: u32, plan: &LaunchPlan, (log, upper): (&Path, &Path)) -> Result<()> {
+fn run_container(work: &BuildJob<'_>, step: u32, plan: &LaunchPlan, (log, upper): (&Path, &Path)) -> Result<Exit> {
     let started = launch(&work.builder.config.shim, plan);
     let handle = Handle::open(&plan.bundle, &work.builder.config.layout)?;
     let result = match started {
@@ -206,11 +218,5 @@ fn run_container(work: &BuildJob<'_>, step: u32, plan: &LaunchPlan, (log, upper)
     handle.delete()?;
     let exit = result?;
     moved?;
-    if exit.code == 0 {
-        return Ok(());
-    }
-    Err(BuildError::Command {
-        code: exit.code,
-        oom_killed: exit.oom_killed,
-    })
+    Ok(exit)
 }

@@ -13,7 +13,7 @@ use gantry_runtime::{ResolvedMount, ResolvedMountKind};
 
 use crate::cache_mounts::CacheMountGuard;
 use crate::error::{BuildError, Result};
-use crate::overlay::{Layers, Mounted, View};
+use crate::overlay::{Layers, Mounted};
 use crate::work::BuildJob;
 
 const SECRET_MODE: u32 = 0o400;
@@ -141,8 +141,8 @@ impl<'a> PreparedMounts<'a> {
     ) -> Result<()> {
         // An overlay cannot be mapped into a user namespace.
         if work.is_isolated() {
-            let (dir, place) = work.copy_part(from, source, workspace)?;
-            self.bind(target, dir.join(place), read_only);
+            let (_, part) = work.copy_part(from, source, workspace)?;
+            self.bind(target, part, read_only);
             return Ok(());
         }
         let lower = work.source_dirs(from, source, workspace)?;
@@ -154,8 +154,8 @@ impl<'a> PreparedMounts<'a> {
             )),
         };
         let mounted = Mounted::new(&Layers { lower, writable }, work.mount_point())?;
-        let place = work.path_in(&mounted.view()?, from, source)?;
-        self.bind(target, mounted.path().join(place), read_only);
+        let part = work.path_in(mounted.path(), from, source)?;
+        self.bind(target, part, read_only);
         self.mounted.push(mounted);
         Ok(())
     }
@@ -186,7 +186,7 @@ impl<'a> PreparedMounts<'a> {
         if !held.path.exists() {
             let fresh = workspace.create_subdir("cache")?;
             if let Some(from) = from {
-                work.copy_tree(from, source, &View::dir(&fresh)?, workspace)?;
+                work.copy_tree(from, source, &fresh, workspace)?;
             }
             fs::set_permissions(&fresh, Permissions::from_mode(mode))
                 .and_then(|()| chown(&fresh, Some(*uid), Some(*gid)))

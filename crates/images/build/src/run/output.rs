@@ -16,8 +16,6 @@ use crate::error::{BuildError, Result};
 
 /// Maximum size of a batch of output lines.
 const BATCH_BYTES: usize = 16 << 10;
-/// Work of decoding and forwarding a line, apart from its text, in the units of [`Allowance::charge`].
-const LINE_WORK: u64 = 1024;
 /// Interval for polling a container whose exit is not signaled.
 const POLL_INTERVAL_MS: u16 = 1000;
 
@@ -80,7 +78,7 @@ impl Follower {
         let path = self.reader.path().to_path_buf();
         while let Some(record) = self.reader.next_record().map_err(BuildError::io("read", &path))? {
             // A command that prints faster than this loop reads never lets it reach the end.
-            allowance.charge(LINE_WORK + record.text.len() as u64)?;
+            allowance.charge_line(&record.text)?;
             let stream = match record.stream {
                 Stream::Stdout => 1,
                 Stream::Stderr => 2,

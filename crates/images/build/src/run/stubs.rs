@@ -5,45 +5,60 @@
 //! up only to hold it.
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
 use gantry_archive::{EntryAt, Resolve, XATTR_OPAQUE};
+use gantry_helper::{Job, Session};
+use gantry_model::ApiError;
 use gantry_sys::path::open_in_root;
 use gantry_sys::tree::file_type;
 use nix::fcntl::OFlag;
 use nix::sys::stat::{FileStat, Mode, SFlag, fstat};
+use serde::{Deserialize, Serialize};
 
-use crate::allowance::{Allowance, Reservation};
 use crate::error::{BuildError, Result};
+use crate::jobs::reply;
 use crate::overlay::View;
 
 /// Mounts below these paths never touch the layer.
 const HIDDEN: &[&str] = &["/proc", "/sys", "/dev"];
 
-/// The mount points that the runtime will have to create.
-pub(super) struct Stubs {
+/// Removes the stubs of these mount targets. The grants are the tree on which the command has run, and its writable layer.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct RemoveStubs(pub(super) Vec<OsString>);
+
+impl Job for RemoveStubs {
+    const NAME: &'static str = "remove stubs";
+    type Output = ();
+
+    fn run(self, session: &mut Session) -> std::result::Result<(), ApiError> {
+        let stubs = reply(Stubs::missing_from(&View::from(session.next_grant()?), &self.0))?;
+        reply(stubs.remove_from(&View::from(session.next_grant()?)))
+    }
+}
+
+/// The mount points that the runtime has had to create.
+struct Stubs {
     /// Missing before, relative to the root.
     missing: BTreeSet<PathBuf>,
     /// Existing parents of missing paths, with their original status.
     parents: Vec<(PathBuf, FileStat)>,
-    memory: Reservation,
 }
 
 impl Stubs {
     /// Records which targets and parent directories are missing from the tree.
-    pub(super) fn before(tree: &View, targets: &[PathBuf], allowance: &Allowance) -> Result<Self> {
+    fn missing_from(tree: &View, targets: &[OsString]) -> Result<Self> {
         let mut stubs = Self {
             missing: BTreeSet::new(),
             parents: Vec::new(),
-            memory: allowance.reservation(),
         };
-        for target in targets {
+        for target in targets.iter().map(Path::new) {
             let is_hidden = HIDDEN
                 .iter()
                 .any(|hidden| target.starts_with(hidden) && target != Path::new(hidden));
             if !is_hidden {
-                allowance.charge_lookup(target)?;
                 stubs.record_missing(tree, target)?;
             }
         }
@@ -64,7 +79,6 @@ impl Stubs {
                         let stat = dir.and_then(fstat).map_err(BuildError::errno("stat", &parent))?;
                         self.parents.push((parent, stat));
                     }
-                    self.memory.add_path(&here)?;
                     self.missing.insert(here.clone());
                 }
                 Err(errno) => return Err(BuildError::errno("look up", &here)(errno)),
@@ -74,14 +88,13 @@ impl Stubs {
     }
 
     /// Removes the stubs from the writable layer.
-    pub(super) fn remove_from(&self, upper: &Path) -> Result<()> {
-        let layer = View::dir(upper)?;
+    fn remove_from(&self, layer: &View) -> Result<()> {
         // Reverse path order visits children before their parents.
         for path in self.missing.iter().rev() {
-            remove_if_empty(&layer, path).map_err(BuildError::io("remove", path))?;
+            remove_if_empty(layer, path).map_err(BuildError::io("remove", path))?;
         }
         for (path, before) in self.parents.iter().rev() {
-            restore(&layer, path, before).map_err(BuildError::io("restore", path))?;
+            restore(layer, path, before).map_err(BuildError::io("restore", path))?;
         }
         Ok(())
     }

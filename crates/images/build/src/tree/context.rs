@@ -10,40 +10,43 @@ use gantry_model::build::{ContextEntry, ContextEntryKind};
 use gantry_model::{ApiError, Digest};
 use gantry_sys::tree::PATH_BYTES_MAX;
 
-use super::{Listing, Node, NodeKind, Tree};
-use crate::allowance::{Allowance, Reservation};
+use super::{Node, NodeKind, Tree};
 use crate::contents::Contents;
 use crate::error::Result;
 
-/// Estimated memory per entry, apart from its text.
-const NODE_BYTES: usize = 384;
-
 /// The file tree of a build context.
 pub(crate) struct ContextTree {
-    name: String,
-    nodes: BTreeMap<PathBuf, Node>,
-    names: BTreeMap<PathBuf, BTreeSet<OsString>>,
-    contents: Arc<Contents>,
-    allowance: Allowance,
-    memory: Reservation,
+    index: Arc<ContextIndex>,
+    /// `None` for a job that opens no file.
+    contents: Option<Contents>,
 }
 
 impl ContextTree {
+    pub(crate) const fn new(index: Arc<ContextIndex>, contents: Option<Contents>) -> Self {
+        Self { index, contents }
+    }
+
+    fn contents(&self) -> Result<&Contents> {
+        let missing = || ApiError::internal(self.description(), "its files are not available to this job").into();
+        self.contents.as_ref().ok_or_else(missing)
+    }
+}
+
+/// The entries of a build context.
+pub(crate) struct ContextIndex {
+    name: String,
+    nodes: BTreeMap<PathBuf, Node>,
+    names: BTreeMap<PathBuf, BTreeSet<OsString>>,
+}
+
+impl ContextIndex {
     /// Builds the tree from the client's untrusted list, rejecting paths that escape the root or whose parent is not a
     /// directory.
-    pub(crate) fn new(
-        name: &str,
-        entries: Vec<ContextEntry>,
-        contents: Arc<Contents>,
-        allowance: &Allowance,
-    ) -> Result<Self> {
+    pub(crate) fn new(name: &str, entries: Vec<ContextEntry>) -> Result<Self> {
         let mut tree = Self {
             name: name.to_string(),
             nodes: BTreeMap::from([(PathBuf::new(), root())]),
             names: BTreeMap::new(),
-            contents,
-            allowance: allowance.clone(),
-            memory: allowance.reservation(),
         };
         for entry in entries {
             tree.insert(entry)?;
@@ -61,8 +64,6 @@ impl ContextTree {
         if target_bytes > PATH_BYTES_MAX {
             return Err(invalid("is a symlink whose target is too long").into());
         }
-        self.allowance.charge_lookup(&path)?;
-        self.memory.grow(NODE_BYTES + 2 * entry.path.len() + target_bytes)?;
         let is_plain = path.components().all(|part| matches!(part, Component::Normal(_)));
         let (Some(name), Some(parent), true) = (path.file_name(), path.parent(), is_plain) else {
             return Err(invalid("is not a path inside the context").into());
@@ -110,25 +111,19 @@ const fn root() -> Node {
 }
 
 impl Tree for ContextTree {
-    fn allowance(&self) -> &Allowance {
-        &self.allowance
-    }
-
     fn node(&self, path: &Path) -> Result<Option<Node>> {
-        self.allowance.charge_lookup(path)?;
-        Ok(self.nodes.get(path).cloned())
+        Ok(self.index.nodes.get(path).cloned())
     }
 
-    fn names(&self, path: &Path) -> Result<Listing> {
-        let names = self.names.get(path).into_iter().flatten();
-        Listing::new(names.cloned().map(Ok), &self.allowance)
+    fn names(&self, path: &Path) -> Result<Vec<OsString>> {
+        Ok(self.index.names.get(path).into_iter().flatten().cloned().collect())
     }
 
     fn open(&self, path: &Path) -> Result<File> {
-        match self.nodes.get(path).map(|node| &node.kind) {
+        match self.index.nodes.get(path).map(|node| &node.kind) {
             Some(NodeKind::File {
                 digest: Some(digest), ..
-            }) => self.contents.open_content(*digest),
+            }) => self.contents()?.open_content(*digest),
             _ => Err(ApiError::internal(path.display().to_string(), "is not a file in the context").into()),
         }
     }
@@ -139,31 +134,30 @@ impl Tree for ContextTree {
 
     fn collect_missing(&self, path: &Path, into: &mut BTreeSet<Digest>) -> Result<()> {
         // In path order, a directory's descendants directly follow it.
-        for (found, node) in self
-            .nodes
-            .range(path.to_path_buf()..)
-            .take_while(|(found, _)| found.starts_with(path))
-        {
-            self.allowance.charge_lookup(found)?;
+        let following = self.index.nodes.range(path.to_path_buf()..);
+        for (_, node) in following.take_while(|(found, _)| found.starts_with(path)) {
             if let NodeKind::File {
                 size,
                 digest: Some(digest),
             } = node.kind
                 && !into.contains(&digest)
+                && !self.contents()?.has(digest, size)
             {
-                self.allowance.charge(size)?;
-                if !self.contents.has(digest, size) {
-                    into.insert(digest);
-                }
+                into.insert(digest);
             }
         }
         Ok(())
     }
 
     fn description(&self) -> String {
-        match self.name.as_str() {
-            "" => "the build context".to_string(),
-            name => format!("the build context {name:?}"),
-        }
+        describe_context(&self.index.name)
+    }
+}
+
+/// Describes a context for messages.
+pub(crate) fn describe_context(name: &str) -> String {
+    match name {
+        "" => "the build context".to_string(),
+        name => format!("the build context {name:?}"),
     }
 }

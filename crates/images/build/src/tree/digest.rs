@@ -33,8 +33,7 @@ pub(crate) fn digest_matches(
                 super::glob::base_name(&source.name)
                     .map(Path::new)
                     .unwrap_or(Path::new("")),
-                tree.allowance(),
-            )?
+            )
         {
             continue;
         }
@@ -75,9 +74,7 @@ impl TreeHasher {
                 self.part(b"end");
                 continue;
             };
-            if !excluded.excludes(&entry.inside, tree.allowance())?
-                || (entry.node.is_dir() && excluded.has_exceptions())
-            {
+            if !excluded.excludes(&entry.inside) || (entry.node.is_dir() && excluded.has_exceptions()) {
                 self.add_node(tree, &entry.path, &shown.join(&entry.inside), &entry.node)?;
                 if entry.node.is_dir() {
                     walk.enter(&entry)?;
@@ -105,9 +102,7 @@ impl TreeHasher {
             NodeKind::File { digest, .. } => {
                 let digest = match digest {
                     Some(digest) => *digest,
-                    None => {
-                        digest_of(tree.allowance().reader(tree.open(path)?)).map_err(BuildError::io("read", path))?
-                    }
+                    None => digest_of(tree.open(path)?).map_err(BuildError::io("read", path))?,
                 };
                 self.part(digest.to_string().as_bytes());
                 for (name, value) in tree.attributes(path)? {

@@ -2,12 +2,11 @@
 //!
 //! As in BuildKit, each component is matched with Go's `filepath.Match`; `**` matches any number of directories.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use super::{Listing, Tree, Visit, Walk, resolve};
-use crate::allowance::Reservation;
+use super::{Tree, Visit, Walk, resolve};
 use crate::error::{BuildError, Result};
 
 /// A path matched by a source pattern.
@@ -28,51 +27,25 @@ impl SourceMatch {
     }
 }
 
-/// The paths that match the first components of a source. Symlinks to directories and `**` multiply them with each component.
-struct Candidates {
-    paths: Vec<PathBuf>,
-    memory: Reservation,
-}
-
-impl Candidates {
-    fn new(tree: &dyn Tree) -> Self {
-        Self {
-            paths: Vec::new(),
-            memory: tree.allowance().reservation(),
-        }
-    }
-
-    fn push(&mut self, path: PathBuf) -> Result<()> {
-        self.memory.add_path(&path)?;
-        self.paths.push(path);
-        Ok(())
-    }
-}
-
 /// Returns the paths matched by a source, sorted by name. A literal path must exist; a pattern may match nothing.
-/// `memory` grows by the size of the result.
-pub(crate) fn pick(tree: &dyn Tree, source: &str, memory: &mut Reservation) -> Result<Vec<SourceMatch>> {
+pub(crate) fn pick(tree: &dyn Tree, source: &str) -> Result<Vec<SourceMatch>> {
     let kept_from = source.find("/./").map_or(0, |at| parts(&source[..at]).len());
     let parts = parts(source);
-    let mut found = Candidates::new(tree);
-    found.push(PathBuf::new())?;
+    let mut found = vec![PathBuf::new()];
     for part in &parts {
-        let mut next = Candidates::new(tree);
-        for place in &found.paths {
-            tree.allowance().charge_lookup(place)?;
+        let mut next = Vec::new();
+        for place in &found {
             expand(tree, place, part, &mut next)?;
         }
-        next.paths.sort();
-        next.paths.dedup();
+        next.sort();
+        next.dedup();
         found = next;
     }
     let has_wildcards = parts.iter().any(|part| is_pattern(part));
     let mut picked = Vec::new();
-    for name in found.paths {
+    for name in found {
         match resolve(tree, &name, true)? {
             Some(path) => {
-                memory.add_path(&path)?;
-                memory.add_path(&name)?;
                 picked.push(SourceMatch { path, name, kept_from });
             }
             None if has_wildcards => {}
@@ -100,40 +73,39 @@ fn is_pattern(part: &str) -> bool {
     part.contains(['*', '?', '[', '\\'])
 }
 
-fn expand(tree: &dyn Tree, path: &Path, part: &str, next: &mut Candidates) -> Result<()> {
+fn expand(tree: &dyn Tree, path: &Path, part: &str, next: &mut Vec<PathBuf>) -> Result<()> {
     if part == "**" {
-        next.push(path.to_path_buf())?;
+        next.push(path.to_path_buf());
         return descend(tree, path, next);
     }
     if part == ".." {
-        next.push(path.parent().unwrap_or(Path::new("")).to_path_buf())?;
+        next.push(path.parent().unwrap_or(Path::new("")).to_path_buf());
         return Ok(());
     }
     if !is_pattern(part) {
-        next.push(path.join(part))?;
+        next.push(path.join(part));
         return Ok(());
     }
-    for name in names(tree, path)?.into_iter().flatten() {
-        tree.allowance().charge((part.len() * name.len()) as u64)?;
+    for name in names(tree, path)? {
         if matches(part.as_bytes(), name.as_bytes()) {
-            next.push(path.join(name))?;
+            next.push(path.join(name));
         }
     }
     Ok(())
 }
 
-fn names(tree: &dyn Tree, path: &Path) -> Result<Option<Listing>> {
+fn names(tree: &dyn Tree, path: &Path) -> Result<Vec<OsString>> {
     let Some(dir) = resolve(tree, path, true)? else {
-        return Ok(None);
+        return Ok(Vec::new());
     };
     match tree.node(&dir)? {
-        Some(node) if node.is_dir() => tree.names(&dir).map(Some),
-        _ => Ok(None),
+        Some(node) if node.is_dir() => tree.names(&dir),
+        _ => Ok(Vec::new()),
     }
 }
 
 /// Collects all descendant directories. Symlinks are not followed, since they may form cycles.
-fn descend(tree: &dyn Tree, path: &Path, next: &mut Candidates) -> Result<()> {
+fn descend(tree: &dyn Tree, path: &Path, next: &mut Vec<PathBuf>) -> Result<()> {
     let Some(dir) = resolve(tree, path, true)? else {
         return Ok(());
     };
@@ -145,7 +117,7 @@ fn descend(tree: &dyn Tree, path: &Path, next: &mut Candidates) -> Result<()> {
         if let Visit::Entry(entry) = visit
             && entry.node.is_dir()
         {
-            next.push(path.join(&entry.inside))?;
+            next.push(path.join(&entry.inside));
             walk.enter(&entry)?;
         }
     }

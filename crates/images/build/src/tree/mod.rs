@@ -17,10 +17,9 @@ use std::path::{Component, Path, PathBuf};
 
 use gantry_model::Digest;
 
-use crate::allowance::{Allowance, Reservation};
-use crate::error::Result;
+use crate::error::{BuildError, Result};
 
-pub(crate) use context::ContextTree;
+pub(crate) use context::{ContextIndex, ContextTree, describe_context};
 pub(crate) use digest::{digest_matches, digest_subtree};
 pub(crate) use exclude::ExcludeRules;
 pub(crate) use glob::{SourceMatch, pick};
@@ -69,48 +68,13 @@ impl Node {
     }
 }
 
-/// The sorted names of a directory, whose memory is reserved.
-pub(crate) struct Listing {
-    names: std::vec::IntoIter<OsString>,
-    _memory: Reservation,
-}
-
-impl Listing {
-    fn new(source: impl Iterator<Item = Result<OsString>>, allowance: &Allowance) -> Result<Self> {
-        let mut memory = allowance.reservation();
-        let mut names = Vec::new();
-        for name in source {
-            let name = name?;
-            allowance.charge_lookup(Path::new(&name))?;
-            memory.add_path(Path::new(&name))?;
-            names.push(name);
-        }
-        names.sort_unstable();
-        Ok(Self {
-            names: names.into_iter(),
-            _memory: memory,
-        })
-    }
-}
-
-impl Iterator for Listing {
-    type Item = OsString;
-
-    fn next(&mut self) -> Option<OsString> {
-        self.names.next()
-    }
-}
-
 /// A readable file tree.
 pub(crate) trait Tree: Send + Sync {
-    /// Returns the allowance of the build, which the tree charges for lookups and listings.
-    fn allowance(&self) -> &Allowance;
-
     /// Returns the entry at `path`, without following symlinks.
     fn node(&self, path: &Path) -> Result<Option<Node>>;
 
     /// Returns the sorted names in a directory.
-    fn names(&self, path: &Path) -> Result<Listing>;
+    fn names(&self, path: &Path) -> Result<Vec<OsString>>;
 
     /// Opens a file.
     fn open(&self, path: &Path) -> Result<File>;
@@ -143,7 +107,6 @@ pub(crate) fn resolve(tree: &dyn Tree, path: &Path, follow_last: bool) -> Result
         let is_last = pending.is_empty();
         match node.kind {
             NodeKind::Link(target) if !is_last || follow_last => {
-                tree.allowance().charge_lookup(&target)?;
                 links += 1;
                 if links > LINKS_MAX {
                     return Ok(None);
@@ -159,6 +122,14 @@ pub(crate) fn resolve(tree: &dyn Tree, path: &Path, follow_last: bool) -> Result
         }
     }
     Ok(Some(found))
+}
+
+/// Resolves all symlinks in a path that must exist.
+pub(crate) fn resolve_existing(tree: &dyn Tree, path: &str) -> Result<PathBuf> {
+    resolve(tree, Path::new(path), true)?.ok_or_else(|| BuildError::NotFound {
+        path: path.to_string(),
+        location: tree.description(),
+    })
 }
 
 fn reversed(path: &Path) -> Vec<OsString> {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
+use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -14,8 +15,7 @@ use gantry_sys::path::{open_in_root, proc_path};
 use nix::fcntl::OFlag;
 use nix::sys::stat::{Mode, SFlag, fstat};
 
-use super::{Listing, Node, NodeKind, Tree};
-use crate::allowance::Allowance;
+use super::{Node, NodeKind, Tree};
 use crate::error::{BuildError, Result};
 use crate::overlay::View;
 
@@ -23,16 +23,11 @@ use crate::overlay::View;
 pub(crate) struct RootTree {
     view: View,
     description: String,
-    allowance: Allowance,
 }
 
 impl RootTree {
-    pub(crate) fn new(view: View, description: String, allowance: &Allowance) -> Self {
-        Self {
-            view,
-            description,
-            allowance: allowance.clone(),
-        }
+    pub(crate) const fn new(view: View, description: String) -> Self {
+        Self { view, description }
     }
 
     fn open_with(&self, path: &Path, flags: OFlag) -> Result<OwnedFd> {
@@ -41,12 +36,7 @@ impl RootTree {
 }
 
 impl Tree for RootTree {
-    fn allowance(&self) -> &Allowance {
-        &self.allowance
-    }
-
     fn node(&self, path: &Path) -> Result<Option<Node>> {
-        self.allowance.charge_lookup(path)?;
         let found = match open_in_root(&self.view, path, OFlag::O_PATH | OFlag::O_NOFOLLOW, Mode::empty()) {
             Ok(found) => found,
             Err(nix::Error::ENOENT | nix::Error::ENOTDIR) => return Ok(None),
@@ -81,15 +71,13 @@ impl Tree for RootTree {
         }))
     }
 
-    fn names(&self, path: &Path) -> Result<Listing> {
+    fn names(&self, path: &Path) -> Result<Vec<OsString>> {
         let dir = self.open_with(path, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW)?;
         let entries = std::fs::read_dir(proc_path(&dir)).map_err(BuildError::io("list", path))?;
-        let names = entries.map(|entry| {
-            entry
-                .map(|entry| entry.file_name())
-                .map_err(BuildError::io("list", path))
-        });
-        Listing::new(names, &self.allowance)
+        let names: io::Result<Vec<OsString>> = entries.map(|entry| Ok(entry?.file_name())).collect();
+        let mut names = names.map_err(BuildError::io("list", path))?;
+        names.sort_unstable();
+        Ok(names)
     }
 
     fn open(&self, path: &Path) -> Result<File> {

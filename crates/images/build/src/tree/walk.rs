@@ -1,8 +1,9 @@
 //! Iterative depth-first traversal of a [`Tree`], whose depth a Dockerfile or a client controls.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use super::{Listing, Node, Tree};
+use super::{Node, Tree};
 use crate::error::{BuildError, Result};
 
 /// An entry visited by a walk.
@@ -29,13 +30,13 @@ pub(crate) struct Walk<'a> {
     tree: &'a dyn Tree,
     start: &'a Path,
     /// The remaining names of each directory being visited; the start has no entry.
-    levels: Vec<(Option<Entry>, Listing)>,
+    levels: Vec<(Option<Entry>, std::vec::IntoIter<OsString>)>,
 }
 
 impl<'a> Walk<'a> {
     /// Starts with the content of the directory `start`.
     pub(crate) fn new(tree: &'a dyn Tree, start: &'a Path) -> Result<Self> {
-        let levels = vec![(None, tree.names(start)?)];
+        let levels = vec![(None, tree.names(start)?.into_iter())];
         Ok(Self { tree, start, levels })
     }
 
@@ -61,7 +62,7 @@ impl<'a> Walk<'a> {
     /// Descends into the directory that [`Walk::step`] has just returned.
     pub(crate) fn enter(&mut self, directory: &Entry) -> Result<()> {
         let names = self.tree.names(&directory.path)?;
-        self.levels.push((Some(directory.clone()), names));
+        self.levels.push((Some(directory.clone()), names.into_iter()));
         Ok(())
     }
 }

@@ -11,15 +11,16 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
 use gantry_build::{
-    BaseImageRequest, BaseImages, Builder, BuilderConfig, CacheRequest, Cancel, Client, Contents, NetworkAttachment,
-    Networks,
+    BaseImageRequest, BaseImages, Builder, BuilderConfig, CacheRequest, Cancel, Client, Contents, Listing, Listings,
+    NetworkAttachment, Networks,
 };
 use gantry_cgroup::{Group, Layout};
 use gantry_dialer::{AddressPolicy, Dialer};
 use gantry_env::System;
+use gantry_helper::{Helpers, WorkLimits};
 use gantry_image_store::{ConfigDocument, Store};
 use gantry_model::build::{BuildEvent, BuildRequest, BuildResult, ContextEntry, ContextEntryKind};
-use gantry_model::{ApiError, Digest};
+use gantry_model::{ApiError, ByteSize, Digest};
 use sha2::{Digest as _, Sha256};
 
 const BUSYBOX: &str = "/bin/busybox";
@@ -180,12 +181,14 @@ impl Client for TestClient {
         self.recording.lock().expect("lock").events.push(event);
     }
 
-    fn entries(&self, context: &str, _paths: &[String]) -> Result<Vec<ContextEntry>, ApiError> {
+    fn entries(&self, context: &str, _paths: &[String]) -> Result<Listing, ApiError> {
         let missing = || ApiError::not_found(format!("context {context}"), "was not provided");
         let root = self.contexts.get(context).ok_or_else(missing)?;
         let mut entries = Vec::new();
         self.walk(root, Path::new(""), &mut entries);
-        Ok(entries)
+        let listings = Listings::create(&self.contents, &System).expect("a file");
+        listings.append(context, entries).expect("writes");
+        Ok(listings.of(context))
     }
 
     fn fetch(&self, digests: &[Digest]) -> Result<(), ApiError> {
@@ -259,8 +262,17 @@ impl Lab {
     }
 
     pub fn in_dir(dir: tempfile::TempDir, parent: String) -> Self {
-        let store = Arc::new(Store::open(dir.path().join("store")).expect("store"));
         let layout = Layout::detect().expect("cgroup layout");
+        let limits = WorkLimits {
+            memory: ByteSize::mib(1024),
+            cpu: None,
+        };
+        let helpers = Helpers::open(layout.clone(), parent.clone(), limits);
+        let store = Arc::new(
+            Store::open(dir.path().join("store"))
+                .expect("store")
+                .with_helpers(helpers),
+        );
         let shim = gantry_runtime::install_shim(&std::env::temp_dir().join("gantry-runtime-test-shim")).expect("shim");
         let builder = Builder::open(BuilderConfig {
             dir: dir.path().join("build"),

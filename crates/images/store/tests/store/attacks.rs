@@ -3,23 +3,13 @@
 use std::fs;
 use std::os::unix::fs::FileTypeExt;
 
-use gantry_image_store::{ImageError, TarError};
 use tar::EntryType;
 
-use crate::fixtures::{TarBuilder, TestStore, docker_archive, xattr};
+use crate::fixtures::{TarBuilder, TestStore, docker_archive, is_invalid, xattr};
 
 fn assert_rejected_as_unsafe(world: &TestStore, tar: &[u8]) {
     let error = world.unpack(tar).expect_err("malicious tar");
-    assert!(
-        matches!(
-            &error,
-            ImageError::Archive {
-                source: TarError::Unsafe { .. },
-                ..
-            }
-        ),
-        "{error}"
-    );
+    assert!(is_invalid(&error, "is unsafe: "), "{error}");
     world.assert_untouched();
     world.assert_no_leftovers();
     assert_eq!(crate::fixtures::names(&world.dir().join("layers")), [""; 0]);
@@ -245,16 +235,7 @@ fn decompression_bomb_is_rejected() {
         .load(archive.as_slice())
         .expect("loads; the layer is not unpacked yet");
     let error = world.store.unpack(image[0].digest).expect_err("a bomb");
-    assert!(
-        matches!(
-            &error,
-            ImageError::Archive {
-                source: TarError::TooLarge { .. },
-                ..
-            }
-        ),
-        "{error}"
-    );
+    assert!(is_invalid(&error, ": more than "), "{error}");
     world.assert_no_leftovers();
 }
 

@@ -13,7 +13,7 @@ use rustix::fs::{
     AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags, lsetxattr, makedev, mkdirat, mknodat, utimensat,
 };
 
-use crate::fixtures::{ACL, TestStore, names, sha256, xattr};
+use crate::fixtures::{ACL, TestStore, is_invalid, names, sha256, xattr};
 
 const XATTRS: [(&str, &[u8]); 8] = [
     ("user.note", b"a=b"),
@@ -226,7 +226,7 @@ fn a_directory_that_a_tar_cannot_hold_leaves_no_layer() {
         fs::write(upper.join(name), "").unwrap();
         lsetxattr(upper.join(name), attribute, b"", XattrFlags::empty()).unwrap();
         let error = commit(&world.store, &lease, &upper).unwrap_err();
-        assert!(matches!(error, ImageError::Upper { .. }), "{error}");
+        assert!(is_invalid(&error, "cannot be added to a layer"), "{error}");
         assert_eq!(names(&world.dir().join("layers")), [""; 0]);
     }
 }

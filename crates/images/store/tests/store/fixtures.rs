@@ -6,7 +6,7 @@ use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use gantry_image_store::{ImageInfo, ImportOptions, Result, Store};
+use gantry_image_store::{ImageError, ImageInfo, ImportOptions, Result, Store};
 use gantry_model::{Digest, ImageReference};
 use tar::{EntryType, Header};
 use tempfile::TempDir;
@@ -251,4 +251,9 @@ pub fn tree(dir: &Path) -> BTreeMap<String, String> {
         }
     }
     tree
+}
+
+/// Returns whether an error blames the input, and contains this text.
+pub fn is_invalid(error: &ImageError, text: &str) -> bool {
+    error.code() == gantry_model::ErrorCode::Invalid && error.to_string().contains(text)
 }

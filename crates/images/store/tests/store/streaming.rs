@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use gantry_image_store::{Descriptor, ImageError, ImageInfo, Lease, Store};
 use gantry_model::{Digest, DurationMs};
 
-use crate::fixtures::{TarBuilder, TestStore, docker_archive, gzip, names, noise, tree, zstd};
+use crate::fixtures::{TarBuilder, TestStore, docker_archive, gzip, is_invalid, names, noise, tree, zstd};
 
 /// A reader that fails after a given number of bytes.
 struct FailingReader<R>(io::Take<R>);
@@ -202,7 +202,7 @@ fn malicious_layer_is_rejected_while_streaming() {
         .store
         .resume_layer(&lease, (image.digest, None), &blob, 0, source(&from, blob.digest, 0));
     let error = error.expect_err("malicious layer");
-    assert!(matches!(error, ImageError::Archive { .. }), "{error}");
+    assert!(is_invalid(&error, "is unsafe: "), "{error}");
     to.assert_untouched();
     assert_eq!(names(&to.dir().join("layers")), [""; 0]);
     to.assert_no_leftovers();

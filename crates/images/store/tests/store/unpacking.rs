@@ -4,11 +4,10 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::sync::Arc;
 
-use gantry_image_store::{ImageError, TarError};
 use tar::EntryType;
 
 use crate::fixtures::{
-    TarBuilder, TestStore, docker_archive, gzip, header, names, reference, sha256, tree, xattr, zstd,
+    TarBuilder, TestStore, docker_archive, gzip, header, is_invalid, names, reference, sha256, tree, xattr, zstd,
 };
 
 #[test]
@@ -321,29 +320,11 @@ fn bombs_hit_a_limit() {
     let error = world
         .unpack(&TarBuilder::default().raw(&mut huge, b"").end())
         .expect_err("too large");
-    assert!(
-        matches!(
-            &error,
-            ImageError::Archive {
-                source: TarError::TooLarge { .. },
-                ..
-            }
-        ),
-        "{error}"
-    );
+    assert!(is_invalid(&error, ": more than "), "{error}");
     let mut long = header(EntryType::GNULongName, "long", "");
     long.set_size(1 << 40);
     let error = world
         .unpack(&TarBuilder::default().raw(&mut long, b"").end())
         .expect_err("too long a name");
-    assert!(
-        matches!(
-            &error,
-            ImageError::Archive {
-                source: TarError::Malformed { .. },
-                ..
-            }
-        ),
-        "{error}"
-    );
+    assert!(is_invalid(&error, "invalid tar at byte"), "{error}");
 }

@@ -4,9 +4,12 @@
 //! A running container is accessed through its init process, with all its mounts. The root of a stopped container is
 //! assembled in a mount namespace that is private to the copying thread and destroyed with it.
 //!
+//! The agent only opens the root. A [helper](gantry_helper) reads and writes the files.
+//!
 //! Owners in the streams are container IDs. Out of scope: extended attributes, except for file capabilities, which are
 //! copied out.
 
+mod memory;
 mod pack;
 mod unpack;
 mod view;
@@ -15,10 +18,20 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
 use gantry_archive::TarError;
+use gantry_helper::{Call, CallError, Grant, Handler, Helper, Helpers, Kind, Setup, with_input, with_output};
+use gantry_model::{ApiError, ErrorCode};
+use serde::{Deserialize, Serialize};
 
+use self::memory::MemoryWrites;
+use self::pack::Pack;
+use self::unpack::Unpack;
+use self::view::RootView;
 use crate::handle::require_record;
 use crate::prepare::{ROOT_FILE, RootRecord};
 use crate::{Handle, HandleError};
+
+/// The jobs of a helper of [`Kind::Copy`].
+pub const COPY_JOBS: &[Handler] = &[Handler::of::<Pack>(), Handler::of::<Unpack>()];
 
 /// An error from copying files.
 #[derive(Debug, thiserror::Error)]
@@ -50,6 +63,9 @@ pub enum CopyError {
     /// The user that is to own the files does not exist.
     #[error("{0}")]
     Owner(gantry_shim::users::UnknownName),
+    /// The helper has reported one of the other errors, or has failed.
+    #[error("{}", .0.reason)]
+    Helper(#[from] ApiError),
     /// A system call failed.
     #[error("failed to {action} {path} in the container: {source}")]
     Io {
@@ -62,7 +78,38 @@ pub enum CopyError {
     },
 }
 
+impl From<CallError> for CopyError {
+    fn from(error: CallError) -> Self {
+        Self::Helper(error.into())
+    }
+}
+
 impl CopyError {
+    /// Returns the category of the error.
+    #[must_use]
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            Self::NotFound { .. } => ErrorCode::NotFound,
+            Self::NotADirectory { .. } | Self::Archive(_) | Self::Subpath { .. } | Self::Owner(_) => ErrorCode::Invalid,
+            Self::Io { source, .. } if source.kind() == std::io::ErrorKind::ReadOnlyFilesystem => ErrorCode::Invalid,
+            Self::Handle(_) | Self::Io { .. } => ErrorCode::Internal,
+            Self::Helper(error) => error.code,
+        }
+    }
+
+    /// Converts it to an error about `container`, which is how users name that.
+    #[must_use]
+    pub fn into_api_error(self, container: &str) -> ApiError {
+        match self {
+            Self::Helper(error) if error.object.is_empty() => ApiError {
+                object: container.to_string(),
+                ..error
+            },
+            Self::Helper(error) => error,
+            error => ApiError::new(error.code(), container, error.to_string()),
+        }
+    }
+
     fn io(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Self {
         let path = path.to_path_buf();
         move |source| Self::Io { action, path, source }
@@ -103,7 +150,7 @@ pub struct PathStat {
 }
 
 /// Options for extracting a stream.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyInOptions {
     /// Overrides the UID and GID from the stream. Both are container IDs.
     pub owner: Option<(u32, u32)>,
@@ -121,7 +168,7 @@ impl Handle {
     /// # Errors
     /// [`CopyError::NotFound`] if the path does not exist.
     pub fn stat_path(&self, path: &Path) -> Result<PathStat, CopyError> {
-        self.in_root(|view| pack::stat_path(view, path))
+        self.in_root(|view| pack::stat_path(&view, path))
     }
 
     /// Writes a path and everything below it as a tar stream. Entry names start with the last path component, or with
@@ -129,8 +176,8 @@ impl Handle {
     ///
     /// # Errors
     /// Fails if the path does not exist, or on a read or write error.
-    pub fn copy_out(&self, path: &Path, stream: impl Write + Send) -> Result<(), CopyError> {
-        self.in_root(|view| pack::pack(view, path, stream))
+    pub fn copy_out(&self, helpers: &Helpers, path: &Path, stream: impl Write + Send) -> Result<(), CopyError> {
+        self.in_root(|view| pack_in_helper(helpers, view, Some(path), stream))
     }
 
     /// Writes the container's root file system as a tar stream, excluding volumes and other mounts. Blocks until
@@ -138,23 +185,64 @@ impl Handle {
     ///
     /// # Errors
     /// Fails on a read or write error.
-    pub fn export(&self, stream: impl Write + Send) -> Result<(), CopyError> {
-        self.in_bare_root(|view| pack::export(view, stream))
+    pub fn export(&self, helpers: &Helpers, stream: impl Write + Send) -> Result<(), CopyError> {
+        self.in_bare_root(|view| pack_in_helper(helpers, view, None, stream))
     }
 
     /// Extracts a tar stream into an existing directory of the container. Blocks until the end of the stream.
     ///
     /// # Errors
-    /// Fails if the destination is not a directory, an entry escapes it, or on a read or write error. Entries that were
-    /// already extracted remain.
-    pub fn copy_in(&self, dir: &Path, stream: impl Read + Send, options: CopyInOptions) -> Result<(), CopyError> {
+    /// Fails if the destination is not a directory, an entry escapes it or does not fit into the container's memory, or on a read or
+    /// write error. Entries that were already extracted remain.
+    pub fn copy_in(
+        &self,
+        helpers: &Helpers,
+        dir: &Path,
+        stream: impl Read + Send,
+        options: CopyInOptions,
+    ) -> Result<(), CopyError> {
         let user = match options.owned_by_user {
             true => require_record::<RootRecord>(&self.bundle, ROOT_FILE)?.user,
             false => (String::new(), None),
         };
+        let mut memory = MemoryWrites::of(self, helpers)?;
         self.in_root(|view| {
-            let owner = unpack::ids_of(view, &user)?.or(options.owner);
-            unpack::unpack(view, dir, stream, CopyInOptions { owner, ..options })
+            let job = Unpack {
+                dir: dir.into(),
+                user,
+                options,
+                ranges: view.ranges.clone(),
+            };
+            let mut helper = start_helper(helpers, &view)?;
+            let copied = with_input(stream, |input| {
+                let call = Call::with([Grant::descriptor(view.root), input]);
+                helper.call(&job, call.answering(|write, process| memory.admit(&write, process)))
+            });
+            Ok(copied.map_err(TarError::Read)??)
         })
     }
+}
+
+/// Packs `path`, or for `None` the contents of the root.
+fn pack_in_helper(helpers: &Helpers, view: RootView, path: Option<&Path>, stream: impl Write) -> Result<(), CopyError> {
+    let job = Pack {
+        path: path.map(Into::into),
+        ranges: view.ranges.clone(),
+    };
+    let mut helper = start_helper(helpers, &view)?;
+    let copied = with_output(stream, |output| {
+        helper.call(&job, Call::with([Grant::descriptor(view.root), output]))
+    });
+    Ok(copied.map_err(CopyError::io("read", path.unwrap_or(Path::new("/"))))??)
+}
+
+fn start_helper(helpers: &Helpers, view: &RootView) -> Result<Helper, CopyError> {
+    // The host's root user is unmapped in an ID-mapped root, so the helper creates files as the container's root user.
+    let (file_uid, file_gid) = view.to_host_ids(0, 0).unwrap_or_default();
+    let setup = Setup {
+        file_uid,
+        file_gid,
+        paths: Vec::new(),
+    };
+    Ok(helpers.start(Kind::Copy, &setup)?)
 }

@@ -1,13 +1,16 @@
 //! Packs files from a container's root into a tar stream.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, BufWriter, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
 use gantry_archive::{Entry, FirstLinks, Kind, TarWriter};
+use gantry_helper::{Job, Session};
+use gantry_model::ApiError;
+use gantry_shim::plan::IdRanges;
 use gantry_sys::Errno;
 use gantry_sys::path::{Resolve, open_in_root};
 use gantry_sys::tree::{Listing, Visit, check_path_length, file_type, open_directory, walk};
@@ -15,14 +18,41 @@ use nix::fcntl::{AtFlags, OFlag, readlinkat};
 use nix::libc::stat as Status;
 use nix::sys::stat::{Mode, SFlag, fstat, fstatat};
 use rustix::fs::fgetxattr;
+use serde::{Deserialize, Serialize};
 
 use super::view::RootView;
 use super::{CopyError, PathStat};
 
 /// Maximum symlinks followed before a path is considered a loop. Same as the kernel's `MAXSYMLINKS`.
 const LINKS_MAX: u32 = 40;
-/// Maximum estimated memory for hard links: about 100,000 files. Each link to a further file is packed as a copy.
-const HARD_LINKS_BYTES_MAX: usize = 16 << 20;
+/// How much of the stream is written at a time.
+const BUFFER_BYTES: usize = 128 << 10;
+
+/// Packs files of a container. The grants are its root, and the stream.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Pack {
+    /// `None` for the contents of the root.
+    pub(super) path: Option<OsString>,
+    pub(super) ranges: Option<IdRanges>,
+}
+
+impl Job for Pack {
+    const NAME: &'static str = "pack";
+    type Output = ();
+
+    fn run(self, session: &mut Session) -> Result<(), ApiError> {
+        let view = RootView {
+            root: session.next_grant()?.into(),
+            ranges: self.ranges,
+        };
+        let stream = BufWriter::with_capacity(BUFFER_BYTES, session.next_grant()?);
+        let packed = match &self.path {
+            Some(path) => pack(&view, Path::new(path), stream),
+            None => export(&view, stream),
+        };
+        packed.map_err(|error| error.into_api_error(""))
+    }
+}
 
 pub(super) fn stat_path(view: &RootView, path: &Path) -> Result<PathStat, CopyError> {
     let failed = |errno| CopyError::from_errno("stat", path, errno);
@@ -74,7 +104,7 @@ fn name_of(path: &Path) -> &OsStr {
     path.file_name().unwrap_or(OsStr::new("."))
 }
 
-pub(super) fn pack(view: &RootView, path: &Path, stream: impl Write) -> Result<(), CopyError> {
+fn pack(view: &RootView, path: &Path, stream: impl Write) -> Result<(), CopyError> {
     let failed = |errno| CopyError::from_errno("open", path, errno);
     let mut packer = Packer::new(view, stream);
     // Check the raw bytes, because `Path` normalizes `dir/.` and `dir/` to `dir`.
@@ -105,7 +135,7 @@ pub(super) fn pack(view: &RootView, path: &Path, stream: impl Write) -> Result<(
 }
 
 /// Packs the contents of the root under relative names.
-pub(super) fn export(view: &RootView, stream: impl Write) -> Result<(), CopyError> {
+fn export(view: &RootView, stream: impl Write) -> Result<(), CopyError> {
     let path = Path::new("/");
     let mut packer = Packer::new(view, stream);
     let result = packer.contents(open_tree(view, path)?.as_fd(), Path::new(""));
@@ -130,7 +160,7 @@ impl<'a, W: Write> Packer<'a, W> {
         Self {
             view,
             tar: TarWriter::new(stream),
-            links: FirstLinks::new(HARD_LINKS_BYTES_MAX),
+            links: FirstLinks::new(usize::MAX),
         }
     }
 

@@ -1,25 +1,61 @@
 //! Extracts a tar stream into a container's root.
 
+use std::ffi::OsString;
 use std::fs::File;
-use std::io::Read;
+use std::io::{BufReader, Read};
 use std::path::Path;
 
 use gantry_archive::compression::decompress_any;
 use gantry_archive::limits::Limits;
 use gantry_archive::{ExtractError, ExtractOptions, Extractor, Kind, Overwrite, TarError, TarReader};
+use gantry_helper::{AgentLink, Job, Session};
+use gantry_model::ApiError;
+use gantry_shim::plan::IdRanges;
 use gantry_shim::users;
 use gantry_sys::path::{Resolve, open_in_root};
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
+use serde::{Deserialize, Serialize};
 
+use super::memory::MemoryWrite;
 use super::view::RootView;
 use super::{CopyError, CopyInOptions};
 
+/// How much of the stream is read at a time.
+const BUFFER_BYTES: usize = 128 << 10;
+
+/// Extracts a stream into a directory of a container. The grants are its root, and the stream. It asks before each [`MemoryWrite`].
+#[derive(Serialize, Deserialize)]
+pub(super) struct Unpack {
+    pub(super) dir: OsString,
+    /// The user and group that get the files, unless the user is empty.
+    pub(super) user: (String, Option<String>),
+    pub(super) options: CopyInOptions,
+    pub(super) ranges: Option<IdRanges>,
+}
+
+impl Job for Unpack {
+    const NAME: &'static str = "unpack";
+    type Output = ();
+
+    fn run(self, session: &mut Session) -> Result<(), ApiError> {
+        let view = RootView {
+            root: session.next_grant()?.into(),
+            ranges: self.ranges,
+        };
+        let stream = BufReader::with_capacity(BUFFER_BYTES, session.next_grant()?);
+        let owner = ids_of(&view, &self.user).map_err(|error| error.into_api_error(""))?;
+        let options = CopyInOptions {
+            owner: owner.or(self.options.owner),
+            ..self.options
+        };
+        let unpacked = unpack(&view, Path::new(&self.dir), stream, options, &session.agent());
+        unpacked.map_err(|error| error.into_api_error(""))
+    }
+}
+
 /// Resolves a user and an optional group with the container's account files. Returns `None` if the user is empty.
-pub(super) fn ids_of(
-    view: &RootView,
-    (user, group): &(String, Option<String>),
-) -> Result<Option<(u32, u32)>, CopyError> {
+fn ids_of(view: &RootView, (user, group): &(String, Option<String>)) -> Result<Option<(u32, u32)>, CopyError> {
     if user.is_empty() {
         return Ok(None);
     }
@@ -35,11 +71,12 @@ pub(super) fn ids_of(
     Ok(Some((found.uid, found.gid)))
 }
 
-pub(super) fn unpack(
+fn unpack(
     view: &RootView,
     dir: &Path,
     stream: impl Read,
     copy_options: CopyInOptions,
+    agent: &AgentLink,
 ) -> Result<(), CopyError> {
     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY;
     open_in_root(&view.root, dir, flags, Mode::empty()).map_err(|errno| CopyError::from_errno("open", dir, errno))?;
@@ -76,6 +113,11 @@ pub(super) fn unpack(
         let has_attributes = matches!(member.kind, Kind::File | Kind::Directory);
         let is_kept = |name: &[u8]| has_attributes && (view.ranges.is_none() || name.starts_with(b"user."));
         member.xattrs.retain(|(name, _)| is_kept(name));
+        if let Some(directory) = extractor.directory_of(&member).map_err(failed)?
+            && let Some(write) = MemoryWrite::of(&member, &*directory, dir)?
+        {
+            agent.ask::<()>(&write)?;
+        }
         extractor.extract(&member, &mut tar).map_err(failed)?;
     }
     extractor.finish().map(drop).map_err(failed)

@@ -5,14 +5,12 @@ use std::path::Path;
 
 use gantry_shim::plan::IdRanges;
 use gantry_sys::Errno;
-use gantry_sys::capability::keep_across_setuid;
 use gantry_sys::mount::{FsContext, MountChange, attach, attribute, change, clone_tree, mount_overlay};
 use gantry_sys::path::{Kind, ensure_in_root, kind_of, open_in_root, open_subpath};
 use nix::fcntl::{AT_FDCWD, OFlag, open};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::stat::Mode;
-use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 
 use super::CopyError;
 use crate::handle::require_record;
@@ -53,7 +51,7 @@ impl Handle {
     /// Runs `operation` on the root, including its mounts.
     pub(super) fn in_root<T: Send>(
         &self,
-        operation: impl FnOnce(&RootView) -> Result<T, CopyError> + Send,
+        operation: impl FnOnce(RootView) -> Result<T, CopyError> + Send,
     ) -> Result<T, CopyError> {
         self.with_view(open_running, |record| assemble(record, true), operation)
     }
@@ -61,12 +59,12 @@ impl Handle {
     /// Runs `operation` on the root without its mounts.
     pub(super) fn in_bare_root<T: Send>(
         &self,
-        operation: impl FnOnce(&RootView) -> Result<T, CopyError> + Send,
+        operation: impl FnOnce(RootView) -> Result<T, CopyError> + Send,
     ) -> Result<T, CopyError> {
         self.with_view(open_running_bare, |record| assemble(record, false), operation)
     }
 
-    fn init_pid(&self) -> Result<Option<u32>, HandleError> {
+    pub(super) fn init_pid(&self) -> Result<Option<u32>, HandleError> {
         match self.state() {
             Ok(State::Created { pid } | State::Running { pid, .. }) => Ok(Some(pid)),
             // Prepared, but never started.
@@ -75,12 +73,12 @@ impl Handle {
         }
     }
 
-    /// Uses a dedicated thread, because the mount namespace and file system IDs are per thread.
+    /// Uses a dedicated thread, because the mount namespace is per thread.
     fn with_view<T: Send>(
         &self,
         open_running: fn(u32, &RootRecord) -> Result<RootView, CopyError>,
         assemble: fn(&RootRecord) -> Result<RootView, CopyError>,
-        operation: impl FnOnce(&RootView) -> Result<T, CopyError> + Send,
+        operation: impl FnOnce(RootView) -> Result<T, CopyError> + Send,
     ) -> Result<T, CopyError> {
         let record: RootRecord = require_record(&self.bundle, ROOT_FILE)?;
         let pid = self.init_pid()?;
@@ -88,13 +86,13 @@ impl Handle {
             let thread = scope.spawn(|| {
                 let view = match pid {
                     Some(pid) => open_running(pid, &record)?,
-                    None => assemble(&record)?,
+                    None => detach(assemble(&record)?)?,
                 };
                 // Otherwise the PID may have been reused, and this may be the root of the host or of another container.
                 if pid.is_some() && self.init_pid()? != pid {
                     return Err(CopyError::from_errno("open", Path::new("/"), Errno::ESRCH));
                 }
-                operation(&view)
+                operation(view)
             });
             thread.join()
         });
@@ -108,20 +106,18 @@ fn open_dir(path: &Path) -> Result<OwnedFd, CopyError> {
 }
 
 fn open_running(pid: u32, record: &RootRecord) -> Result<RootView, CopyError> {
-    let root = open_dir(Path::new(&format!("/proc/{pid}/root")))?;
-    if let Some(ranges) = &record.ranges
-        && let (Some(uid), Some(gid)) = (ranges.uid_outside(0), ranges.gid_outside(0))
-    {
-        // The host's root user is unmapped in an ID-mapped root, so this thread creates files as the container's root
-        // user.
-        keep_across_setuid()
-            .map_err(|errno| CopyError::from_errno("retain capabilities for", Path::new("/"), errno))?;
-        setfsgid(Gid::from_raw(gid));
-        setfsuid(Uid::from_raw(uid));
-    }
     Ok(RootView {
-        root,
+        root: open_dir(Path::new(&format!("/proc/{pid}/root")))?,
         ranges: record.ranges.clone(),
+    })
+}
+
+/// Returns a copy of an assembled root from which `..` does not lead to the node's files.
+fn detach(view: RootView) -> Result<RootView, CopyError> {
+    let root = clone_tree(&view.root, "", true);
+    Ok(RootView {
+        root: root.map_err(|errno| CopyError::from_errno("clone the mount of", Path::new("/"), errno))?,
+        ranges: view.ranges,
     })
 }
 

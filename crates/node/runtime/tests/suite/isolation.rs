@@ -82,7 +82,10 @@ fn a_subpath_that_became_a_symlink_is_neither_mounted_nor_copied() {
     let part = add_volume(&mut lab, "/mnt", Some("part")).join("part");
     fs::write(part.join("marker"), "inside\n").expect("marker");
     assert_eq!(lab.run().1, "inside\n");
-    let copy = || lab.open().copy_out(Path::new("/mnt/marker"), Vec::new());
+    let copy = || {
+        lab.open()
+            .copy_out(&gantry_helper::Helpers::default(), Path::new("/mnt/marker"), Vec::new())
+    };
     copy().expect("the subpath is mounted for the copy");
     fs::rename(&part, lab.path("outside")).expect("rename");
     symlink("../outside", &part).expect("symlink");

@@ -6,11 +6,11 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
+use gantry_helper::Helpers;
+use gantry_model::ErrorCode;
 use gantry_model::spec::{Resources, UserNamespace};
 use gantry_model::{ByteSize, MilliCpu};
-use gantry_runtime::{
-    AttachedStreams, ChangeKind, CopyError, CopyInOptions, Handle, ResolvedMount, ResolvedMountKind, UserIds,
-};
+use gantry_runtime::{AttachedStreams, ChangeKind, CopyInOptions, Handle, ResolvedMount, ResolvedMountKind, UserIds};
 
 use crate::support::{DEADLINE, Lab, can_run, eventually};
 
@@ -299,10 +299,17 @@ const LISTED: [&str; 4] = [
 
 fn assert_copy_round_trip(handle: &Handle) {
     handle
-        .copy_in(Path::new("/tmp"), Cursor::new(stream()), CopyInOptions::default())
+        .copy_in(
+            &Helpers::default(),
+            Path::new("/tmp"),
+            Cursor::new(stream()),
+            CopyInOptions::default(),
+        )
         .expect("copies in");
     let mut out = Vec::new();
-    handle.copy_out(Path::new("/tmp/in"), &mut out).expect("copies out");
+    handle
+        .copy_out(&Helpers::default(), Path::new("/tmp/in"), &mut out)
+        .expect("copies out");
     assert_eq!(listing(&out), LISTED);
     let found = handle.stat_path(Path::new("/tmp/in/link")).expect("stat");
     assert_eq!((found.name.as_str(), found.link), ("link", Some(PathBuf::from("file"))));
@@ -313,30 +320,29 @@ fn assert_copy_round_trip(handle: &Handle) {
         ..CopyInOptions::default()
     };
     handle
-        .copy_in(Path::new("/tmp"), Cursor::new(stream()), owned)
+        .copy_in(&Helpers::default(), Path::new("/tmp"), Cursor::new(stream()), owned)
         .expect("copies in again");
     let mut out = Vec::new();
     handle
-        .copy_out(Path::new("/tmp/in/file"), &mut out)
+        .copy_out(&Helpers::default(), Path::new("/tmp/in/file"), &mut out)
         .expect("copies out");
     assert_eq!(listing(&out), ["file Regular 4711 0:0 1000000000 \"\" content"]);
     let mut exported = Vec::new();
-    handle.export(&mut exported).expect("exports");
+    handle.export(&Helpers::default(), &mut exported).expect("exports");
     let exported = listing_of_names(&exported);
     let has = |path: &str| exported.iter().any(|entry| entry.trim_start_matches("./") == path);
     assert!(has("tmp/in/file") && has("proc") && has("dev"), "{exported:?}");
     assert!(!has("proc/self") && !has("dev/null"), "mounts are not exported");
-    let missing = handle.copy_out(Path::new("/nope"), Vec::new());
-    assert!(matches!(missing, Err(CopyError::NotFound { .. })), "{missing:?}");
+    let missing = handle.copy_out(&Helpers::default(), Path::new("/nope"), Vec::new());
+    assert_eq!(missing.expect_err("it is missing").code(), ErrorCode::NotFound);
     let not_a_directory = handle.copy_in(
+        &Helpers::default(),
         Path::new("/etc/passwd"),
         Cursor::new(stream()),
         CopyInOptions::default(),
     );
-    assert!(
-        matches!(not_a_directory, Err(CopyError::NotADirectory { .. })),
-        "{not_a_directory:?}"
-    );
+    let error = not_a_directory.expect_err("it is a file").to_string();
+    assert_eq!(error, "/etc/passwd is not a directory in the container");
 }
 
 #[test]
@@ -395,12 +401,20 @@ fn copy_works_on_running_and_exited_containers() {
     lab.run();
     assert_copy_round_trip(&lab.open());
     lab.open()
-        .copy_in(Path::new("/volume"), Cursor::new(stream()), CopyInOptions::default())
+        .copy_in(
+            &Helpers::default(),
+            Path::new("/volume"),
+            Cursor::new(stream()),
+            CopyInOptions::default(),
+        )
         .expect("copies into a volume");
     assert_eq!(fs::metadata(volume.join("in/file")).expect("in the volume").uid(), 33);
-    let refused = lab
-        .open()
-        .copy_in(Path::new("/dev/shm"), Cursor::new(stream()), CopyInOptions::default());
+    let refused = lab.open().copy_in(
+        &Helpers::default(),
+        Path::new("/dev/shm"),
+        Cursor::new(stream()),
+        CopyInOptions::default(),
+    );
     assert!(refused.is_err(), "the tmpfs of an exited container is gone");
     assert_eq!(lab.run().1, "contentin\n", "the next run sees the copied files");
     let mounts = fs::read_to_string("/proc/self/mountinfo").expect("mounts");
@@ -443,7 +457,7 @@ fn copy_cannot_escape_the_root() {
     symlink("../../../../../../../../../../../..", lab.path("layer/tmp/up")).expect("link");
     let (_, handle) = lab.start();
     lab.wait_for_output("ready");
-    let out = |path: &str| handle.copy_out(Path::new(path), Vec::new());
+    let out = |path: &str| handle.copy_out(&Helpers::default(), Path::new(path), Vec::new());
     assert!(out("/evil/secret").is_err() && out("/tmp/up/evil/secret").is_err());
     let entry = |name: &str| {
         let mut header = tar::Header::new_gnu();
@@ -460,9 +474,19 @@ fn copy_cannot_escape_the_root() {
         builder.append(&header, &b"x"[..]).expect("entry");
         builder.into_inner().expect("stream")
     };
-    let into =
-        |dir: &str, name: &str| handle.copy_in(Path::new(dir), Cursor::new(entry(name)), CopyInOptions::default());
-    assert!(matches!(into("/tmp", "../escaped"), Err(CopyError::Archive(_))));
+    let into = |dir: &str, name: &str| {
+        handle.copy_in(
+            &Helpers::default(),
+            Path::new(dir),
+            Cursor::new(entry(name)),
+            CopyInOptions::default(),
+        )
+    };
+    let error = into("/tmp", "../escaped").expect_err("it escapes").to_string();
+    assert!(
+        error.starts_with("invalid archive: member '../escaped' is unsafe"),
+        "{error}"
+    );
     into("/tmp", "/absolute").expect("extracted below the directory, as tar does");
     assert!(handle.stat_path(Path::new("/tmp/absolute")).is_ok());
     // The symlink's target is missing in the container. It is created there, not on the host.

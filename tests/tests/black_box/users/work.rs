@@ -1,0 +1,152 @@
+//! The kernel counts the builds, imports and copies of a namespace, which run in confined helpers.
+
+use std::io::Write;
+use std::process::{Child, Stdio};
+
+use gantry_tests::{Cluster, CommandOutput, until};
+
+use super::{User, admin, start};
+
+const NODE: &str = "h2";
+
+/// CHOWN, DAC_OVERRIDE, FOWNER, FSETID, MKNOD and SETFCAP.
+const FILE_CAPABILITIES: u64 = 0x8800_001b;
+const CAP_SYS_ADMIN: u64 = 1 << 21;
+
+const SMALL: &str = "
+name: small
+services:
+  web:
+    image: busybox:1
+    command: [sh, -c, 'busybox ln -s /dev/shm /memory; exec sleep 1000']
+    stop_grace_period: 0s
+    mem_limit: 24m
+    memswap_limit: 24m
+    shm_size: 1g
+";
+
+/// Prints the bytes in tmpfs that count against the cgroup of process `$1`, with cgroup v1 or v2.
+const SHARED_MEMORY: &str = r#"group=$(sed -n 's/^[0-9]*:memory://p' /proc/$1/cgroup)
+    if [ "$group" ]; then cd /sys/fs/cgroup/memory$group; else cd /sys/fs/cgroup$(sed -n 's/^0:://p' /proc/$1/cgroup); fi
+    sed -n 's/^shmem //p' memory.stat"#;
+
+/// Each component of the pattern multiplies the matches by 26.
+const ENDLESS_MATCHES: &str = "FROM busybox:1 AS links
+RUN mkdir /d && for name in a b c d e f g h i j k l m n o p q r s t u v w x y z; do busybox ln -s . /d/$name$(printf %0200d 0); done
+FROM scratch
+COPY --from=links /d/*/*/*/*/*/*/*/* /
+";
+
+fn start_with_agent_options(options: &[&str]) -> Cluster {
+    let cluster = start(1);
+    if !options.is_empty() {
+        cluster.process("agent", NODE).kill();
+        cluster.start_agent_with(NODE, options);
+        until("the agent responds", || {
+            let listed = cluster.gantry_on(NODE, &["container", "ls"]);
+            (listed.code == 0).then_some(()).ok_or(listed.err)
+        });
+    }
+    cluster
+}
+
+fn on_node(cluster: &Cluster, script: &str, argument: &str) -> CommandOutput {
+    cluster.lab.exec(NODE, &["sh", "-ec", script, "sh", argument])
+}
+
+/// Starts a command that reads an archive from its standard input, and sends it only the start of one.
+fn start_stalled(cluster: &Cluster, line: &str) -> Child {
+    let mut command = cluster.command("h1", &Vec::from_iter(line.split(' ')));
+    let command = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    let mut child = command.spawn().expect("the CLI starts");
+    let script = "head -c 8M /dev/zero >/srv/zeros; tar -C /srv -cf /srv/zeros.tar zeros";
+    let _ = cluster.lab.exec("h1", &["sh", "-ec", script]).ok();
+    let archive = std::fs::read(cluster.lab.srv("h1", "zeros.tar")).expect("the archive exists");
+    let input = child.stdin.as_mut().expect("a pipe");
+    input.write_all(&archive[..4 << 20]).expect("the CLI reads");
+    child
+}
+
+/// Ends the input too early, which fails the command.
+fn abort(mut stalled: Child) {
+    drop(stalled.stdin.take());
+    assert!(!stalled.wait().expect("the CLI exits").success());
+}
+
+fn until_no_work_is_left(cluster: &Cluster) {
+    until("the helpers and their cgroups are gone", || {
+        let script =
+            "pgrep -f '^gantry worker' || :; find /sys/fs/cgroup -path \"*/$1/work/*\" -type d 2>/dev/null || :";
+        let left = on_node(cluster, script, &format!("gantry-{}-{NODE}", cluster.lab.name())).ok();
+        left.is_empty().then_some(()).ok_or(left)
+    });
+}
+
+#[test]
+fn copies_and_imports_run_in_confined_helpers_and_memory_counts_against_the_container() {
+    let cluster = &start_with_agent_options(&[]);
+    let editor = User::add(cluster, "dana", "--role edit -n small");
+    let manifest = cluster.manifest("small.yaml", SMALL);
+    let _ = editor.run(&format!("apply --wait -f {manifest}")).ok();
+    let replica = editor.json("ps -n small")[0].clone();
+    let target = format!("small/{}", replica["id"].as_str().expect("an ID"));
+    let copy = |mebibytes: u32, path: &str| {
+        let script = format!("head -c {mebibytes}M /dev/zero >/srv/file");
+        let _ = cluster.lab.exec("h1", &["sh", "-ec", &script]).ok();
+        editor.run(&format!("cp /srv/file {target}:{path}"))
+    };
+    let pid = until("the container has its link", || {
+        let found = on_node(cluster, "pgrep -nfx \"$1\"", "sleep 1000");
+        (found.code == 0).then_some(found.out).ok_or(found.err)
+    });
+
+    for path in ["/dev/shm/large", "/memory/large"] {
+        let error = copy(48, path).fails_with(1);
+        assert!(error.contains("48 MiB of the container's memory"), "{error}");
+    }
+    let _ = copy(8, "/memory/small").ok();
+    let charged = on_node(cluster, SHARED_MEMORY, pid.trim()).ok();
+    assert!(charged.trim().parse::<u64>().expect("a number") >= 8 << 20, "{charged}");
+    let _ = copy(48, "/on-disk").ok();
+    let _ = on_node(cluster, "test -s /proc/$1/root/on-disk", pid.trim()).ok();
+
+    let copying = start_stalled(cluster, &format!("--context {} cp - {target}:/", editor.context));
+    let helper = cluster.lab.until_helper(NODE, "copy", "ns-small");
+    cluster.lab.assert_is_helper(NODE, &helper, FILE_CAPABILITIES);
+    assert_eq!(
+        on_node(cluster, "cd /proc/$1/root; echo * */*", &helper).ok(),
+        "proc proc/self\n"
+    );
+    abort(copying);
+    let importing = start_stalled(cluster, "image import - gantry.local/small/zeros:1");
+    let helper = cluster.lab.until_helper(NODE, "images", "ns-small");
+    cluster
+        .lab
+        .assert_is_helper(NODE, &helper, FILE_CAPABILITIES | CAP_SYS_ADMIN);
+    abort(importing);
+    until_no_work_is_left(cluster);
+}
+
+#[test]
+fn a_build_beyond_the_limit_of_its_namespace_fails_alone() {
+    let cluster = &start_with_agent_options(&["--work-memory-limit", "48m"]);
+    let editor = User::add(cluster, "mallory", "--role edit -n greedy");
+    let context = |dockerfile: &str| {
+        let path = cluster.lab.write("h1", "context/Dockerfile", dockerfile);
+        path.trim_end_matches("/Dockerfile").to_string()
+    };
+    let build = |dockerfile: &str| editor.run(&format!("build -t gantry.local/greedy/app {}", context(dockerfile)));
+    let large_buffer = "FROM busybox:1\nRUN busybox dd if=/dev/zero of=/dev/null bs=128M count=1\n";
+
+    for dockerfile in [large_buffer, ENDLESS_MATCHES] {
+        let error = build(dockerfile).fails_with(1);
+        assert!(error.contains("out of memory"), "{error}");
+        assert!(error.contains("of namespace greedy share 48 MiB"), "{error}");
+    }
+    let _ = build("FROM busybox:1\nCOPY Dockerfile /\nRUN cat /Dockerfile\n").ok();
+    let _ = admin(cluster, &format!("build -t shared:1 {}", context(large_buffer))).ok();
+    until_no_work_is_left(cluster);
+}

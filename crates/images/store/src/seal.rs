@@ -106,13 +106,26 @@ impl Store {
         if record.built_locally && !packs_to(&dir, record.diff_id) {
             tracing::warn!(%chain, "a layer was changed after it had been built; build the images that use it again, without the cache");
         }
-        match self.verified_copy(chain, record)? {
-            // The blob of a built layer is made from its directory, and 0.1.0 has packed attributes that unpacking ignores.
-            Some(copy) if !record.built_locally || packs_to(&copy.path, record.diff_id) => {
-                self.replace_layer(chain, &sealed, &copy)
-            }
-            None if record.is_assembled => self.replace_layer(chain, &sealed, &self.plain_copy(&dir)?),
-            Some(_) | None => self.retire_layer(chain),
+        let Some(copy) = self.verified_copy(chain, record)? else {
+            return match record.is_assembled {
+                true => self.replace_layer(chain, &sealed, &self.plain_copy(&dir)?),
+                false => self.retire_layer(chain),
+            };
+        };
+        if !record.built_locally || packs_to(&copy.path, record.diff_id) {
+            return self.replace_layer(chain, &sealed, &copy);
+        }
+        // 0.1.0 has packed attributes that unpacking ignores, so the copy cannot yield the blob again, just as a pulled layer cannot.
+        match record.blob.as_ref().and_then(|blob| self.blobs.size(blob.digest)) {
+            Some(_) => self.replace_layer(
+                chain,
+                &LayerRecord {
+                    built_locally: false,
+                    ..sealed
+                },
+                &copy,
+            ),
+            None => self.retire_layer(chain),
         }
     }
 

@@ -40,8 +40,21 @@ impl Store {
             if repair && finding.is_some() {
                 self.repair_layer(chain, is_mounted)?;
             }
+            let is_known = finding.is_some();
             findings.extend(finding);
-            if is_mounted && !self.damaged_mounts(chain, repair)?.is_empty() {
+            let damaged = if is_mounted {
+                self.damaged_mounts(chain)?
+            } else {
+                Vec::new()
+            };
+            if damaged.is_empty() {
+                continue;
+            }
+            if repair {
+                self.restore_mounts(chain, &damaged)?;
+            }
+            // Damage that was listed with its layer is listed again only if containers still read it.
+            if !(repair && is_known && self.damaged_mounts(chain)?.is_empty()) {
                 findings.push(Finding::DamagedMount { chain });
             }
         }
@@ -67,7 +80,7 @@ impl Store {
                 }
                 finding => damaged.extend(finding.map(|finding| (self.blobs.layer_path(chain), finding))),
             }
-            let mounts = self.damaged_mounts(chain, false)?.into_iter();
+            let mounts = self.damaged_mounts(chain)?.into_iter();
             damaged.extend(mounts.map(|path| (path, Finding::DamagedMount { chain })));
         }
         Ok(damaged)
@@ -165,31 +178,38 @@ impl Store {
         }
     }
 
-    /// Returns the retired directories of a layer that differ from its tar. With `repair`, first restores their files.
-    fn damaged_mounts(&self, chain: Digest, repair: bool) -> Result<Vec<PathBuf>> {
-        let Some(record) = self.blobs.layer_record(chain) else {
+    /// Returns the retired directories of a layer that differ from its tar.
+    fn damaged_mounts(&self, chain: Digest) -> Result<Vec<PathBuf>> {
+        let Some(LayerRecord {
+            diff_id,
+            tree_digest: Some(expected),
+            ..
+        }) = self.blobs.layer_record(chain)
+        else {
             return Ok(Vec::new());
         };
-        let Some(expected) = record.tree_digest else {
-            return Ok(Vec::new());
-        };
-        let layer = self.blobs.layer_path(chain);
-        // A directory in which 0.1.0 has built can hold more than its tar.
-        let is_right = |path: &Path| Ok::<_, ImageError>(is_intact(path, expected)? || packs_to(path, record.diff_id));
         let _guard = self.layer_locks.lock(chain);
         let mut damaged = Vec::new();
         for retired in self.retired_layers()? {
-            if retired.chain != chain || !retired.is_of_this_boot || is_right(&retired.path)? {
-                continue;
-            }
-            if repair && is_intact(&layer, expected)? {
-                restore_files(&retired.path, &layer).map_err(ImageError::io("restore the files of", &retired.path))?;
-            }
-            if !repair || !is_right(&retired.path)? {
+            let may_be_mounted = retired.chain == chain && retired.is_of_this_boot;
+            // A directory in which 0.1.0 has built can hold more than its tar.
+            if may_be_mounted && !is_intact(&retired.path, expected)? && !packs_to(&retired.path, diff_id) {
                 damaged.push(retired.path);
             }
         }
         Ok(damaged)
+    }
+
+    /// Restores the files of retired directories from their layer, if that is intact.
+    fn restore_mounts(&self, chain: Digest, retired: &[PathBuf]) -> Result<()> {
+        if self.check_layer(chain)?.is_some() {
+            return Ok(());
+        }
+        let layer = self.blobs.layer_path(chain);
+        for dir in retired {
+            restore_files(dir, &layer).map_err(ImageError::io("restore the files of", dir))?;
+        }
+        Ok(())
     }
 }
 

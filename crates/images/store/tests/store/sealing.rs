@@ -150,8 +150,8 @@ fn an_image_outlives_a_layer_that_cannot_yield_its_blob_again() {
     write_checksummed(&path, record.to_string().as_bytes(), WriteOptions::PUBLIC).unwrap();
 
     let world = upgrade(world);
-    assert_eq!(world.store.unpack(image).unwrap(), [dir]);
     assert_eq!(world.store.verify(&[image].into(), false).unwrap(), []);
+    assert!(dir.exists());
     let lease = world.store.lease_in_memory(DurationMs::secs(600));
     world.store.layer_blob(&lease, chain, LayerCompression::Zstd).unwrap();
 }

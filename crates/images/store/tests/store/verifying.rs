@@ -135,6 +135,20 @@ fn a_damaged_directory_is_kept_and_reported_while_it_may_be_mounted() {
 }
 
 #[test]
+fn a_repair_lists_a_replaced_directory_that_it_has_restored() {
+    let (world, _, both) = world();
+    let in_use = BTreeSet::from([both]);
+    let path = world.store.unpack(both).unwrap().remove(0).join("d/b");
+    let mounted = File::options().write(true).open(path).unwrap();
+    mounted.write_all_at(b"1", 0).unwrap();
+    world.store.verify(&in_use, true).unwrap();
+    mounted.write_all_at(b"2", 0).unwrap();
+    let findings = world.store.verify(&in_use, true).unwrap();
+    assert!(matches!(findings[..], [Finding::DamagedMount { .. }]), "{findings:?}");
+    assert_eq!(world.store.verify(&in_use, false).unwrap(), []);
+}
+
+#[test]
 fn a_changed_directory_that_a_layer_only_implies_is_found() {
     let world = TestStore::new();
     let layers = [

@@ -104,7 +104,7 @@ pub use gantry_datapath::{run_dns_broker, run_dns_process, run_tunnel_daemon};
 pub use gantry_ingress::Config as IngressConfig;
 pub use gantry_ingress::process::run as serve_ingress;
 pub use gantry_worker::enable as enable_workers;
-pub use host::confinement::{confine_dns, confine_dns_broker, confine_ingress};
+pub use host::confinement::{confine_dns, confine_dns_broker, confine_ingress, confine_tunnel};
 pub use mount_table::mounts_below;
 pub use offline::{halt, run_dir_owner, set_servers};
 pub use session::membership::is_rejected;

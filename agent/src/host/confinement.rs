@@ -1,4 +1,4 @@
-//! Takes away the privileges of the processes that parse what clients send: the ingress and the DNS servers.
+//! Takes away the privileges of the processes that parse what clients send: the ingress, the DNS servers and userspace WireGuard.
 //!
 //! A process starts as root, takes over the sockets of its predecessor and opens its files. It then becomes a user that owns nothing, and
 //! keeps only the capabilities of its [`Confinement`]. Landlock hides every file except those for libraries, names and CA certificates, and
@@ -45,6 +45,11 @@ const DNS: Confinement = Confinement {
 const DNS_BROKER: Confinement = Confinement {
     user_id: 65_533,
     capabilities: CAP_SYS_ADMIN | CAP_DAC_READ_SEARCH,
+};
+
+const TUNNEL: Confinement = Confinement {
+    user_id: 65_532,
+    capabilities: 0,
 };
 
 /// A [worker](super::worker) loses the capability when it enters its user namespace.
@@ -101,6 +106,14 @@ pub fn confine_dns() -> io::Result<()> {
 /// Fails if the process is not root.
 pub fn confine_dns_broker(namespaces: &Path) -> io::Result<()> {
     confine(&DNS_BROKER, vec![namespaces.to_path_buf()])
+}
+
+/// Like [`confine_ingress`], for the daemon of a userspace WireGuard link, which reads no file.
+///
+/// # Errors
+/// Fails if the process is not root.
+pub fn confine_tunnel() -> io::Result<()> {
+    confine(&TUNNEL, Vec::new())
 }
 
 fn confine(confinement: &Confinement, readable: Vec<PathBuf>) -> io::Result<()> {

@@ -120,7 +120,7 @@ async fn tunnel_daemon() {
     let tests = gantry_sys::process::pidfd_open(nix::unistd::getppid()).expect("the test process is running");
     let tests = tokio::net::unix::pipe::Receiver::from_owned_fd_unchecked(tests).expect("a pidfd can be polled");
     tokio::select! {
-        _ = gantry_datapath::run_tunnel_daemon() => {}
+        _ = gantry_datapath::run_tunnel_daemon(|| Ok(())) => {}
         _ = tests.readable() => {}
     }
 }

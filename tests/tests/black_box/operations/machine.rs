@@ -9,7 +9,7 @@ use serde_json::Value;
 const HOST: &str = "h1";
 
 pub struct Machine {
-    lab: Lab,
+    pub lab: Lab,
 }
 
 impl Machine {

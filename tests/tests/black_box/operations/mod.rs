@@ -5,6 +5,7 @@ mod machine;
 // Installation and upgrades.
 mod install;
 mod installer;
+mod listeners;
 mod upgrade;
 
 // Backup and recovery.

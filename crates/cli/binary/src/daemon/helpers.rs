@@ -15,7 +15,9 @@ pub fn run_if_invoked() -> Option<Outcome> {
     match (words.next()?.to_str()?, words.next()?.to_str()?) {
         ("ingress", "serve") => Some(block_on(serve_ingress())),
         ("network", "tunnel-daemon") => Some(block_on(async {
-            gantry_agent::run_tunnel_daemon().await.map_err(Failure::from)
+            gantry_agent::run_tunnel_daemon(gantry_agent::confine_tunnel)
+                .await
+                .map_err(Failure::from)
         })),
         ("network", "dns-daemon") => Some(block_on(async {
             gantry_agent::run_dns_process(&["network", "dns-broker"], gantry_agent::confine_dns).await;

@@ -3,6 +3,7 @@
 //!
 //! **Invariant:** packets never wait for an agent, because requests are handled concurrently.
 //! **Invariant:** the daemon exits when its link is removed, or its socket, without which it could not be controlled.
+//! **Invariant:** the daemon is confined before it reads a packet.
 //! Out of scope: packet processing (`sessions`).
 
 use std::collections::BTreeSet;
@@ -10,12 +11,13 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd};
-use std::path::Path;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::pin::pin;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use gantry_model::TunnelKey;
+use nix::fcntl::OFlag;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrIn6, bind, setsockopt, socket, sockopt};
 use serde::{Deserialize, Serialize};
 use tokio::io::unix::AsyncFd;
@@ -47,14 +49,16 @@ pub(super) enum Request {
     Status,
     /// Stops the daemon. The response is sent once the link and port are released.
     Stop,
+    /// Like [`Request::Status`]. A daemon of release 0.1.0, which runs as root, closes the connection instead.
+    StatusIfConfined,
 }
 
 /// The peers that have completed a handshake. Only [`Request::Init`] can fail.
 pub(super) type Response = Result<BTreeSet<TunnelKey>, OpenError>;
 
-/// The error of a daemon that cannot open its transport.
+/// The error of a daemon that cannot open its transport, or give up its privileges.
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
-#[error("failed to open the TUN device and UDP port {port}: {cause}")]
+#[error("failed to serve the TUN device and UDP port {port}: {cause}")]
 pub(super) struct OpenError {
     port: u16,
     /// The text of the I/O error, which cannot be serialized itself.
@@ -62,27 +66,32 @@ pub(super) struct OpenError {
 }
 
 /// Runs the tunnel daemon of a userspace WireGuard link. Call this in a process started with
-/// [`Config::tunnel_daemon_args`](crate::Config::tunnel_daemon_args).
+/// [`Config::tunnel_daemon_args`](crate::Config::tunnel_daemon_args). `confine` may take away every privilege and file.
 ///
 /// # Errors
 /// Fails if the process was not started by a datapath, or if its link is removed.
-pub async fn run_tunnel_daemon() -> io::Result<()> {
+pub async fn run_tunnel_daemon(confine: fn() -> io::Result<()>) -> io::Result<()> {
     let listener = std::os::unix::net::UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
     let address = listener.local_addr()?;
     let path = address.as_pathname().ok_or(ErrorKind::InvalidInput)?;
+    // The confined process may not search the directory.
+    let socket_file = File::options()
+        .read(true)
+        .custom_flags(OFlag::O_PATH.bits())
+        .open(path)?;
     listener.set_nonblocking(true)?;
     let listener = UnixListener::from_std(listener)?;
     let (Request::Init { link, port, secret }, agent) = timeout(INIT_TIMEOUT, request(&listener)).await?? else {
         return Err(ErrorKind::InvalidInput.into());
     };
-    let transport = Transport::open(&link, port);
+    let transport = Transport::open(&link, port).and_then(|transport| confine().map(|()| transport));
     let opened = transport.as_ref().map(|_| BTreeSet::new());
     let response = opened.map_err(|error| OpenError {
         port,
         cause: error.to_string(),
     });
     reply(agent, response).await;
-    let agent = serve(transport?, Sessions::new(secret), &listener, path).await?;
+    let agent = serve(transport?, Sessions::new(secret), &listener, &socket_file).await?;
     reply(agent, Ok(BTreeSet::new())).await;
     Ok(())
 }
@@ -92,7 +101,7 @@ async fn serve(
     transport: Transport,
     mut sessions: Sessions,
     listener: &UnixListener,
-    path: &Path,
+    socket_file: &File,
 ) -> io::Result<UnixStream> {
     let mut requests = pin!(stream::repeat(listener).then(request));
     let mut ticks = interval(TICK_INTERVAL);
@@ -115,7 +124,9 @@ async fn serve(
                 }
             }
             _ = ticks.tick() => {
-                path.metadata()?;
+                if socket_file.metadata()?.nlink() == 0 {
+                    return Err(ErrorKind::NotFound.into());
+                }
                 sessions.tick(&transport);
             }
             Some(received) = requests.next() => {
@@ -123,7 +134,7 @@ async fn serve(
                 match request {
                     Request::Stop => return Ok(agent),
                     Request::SetPeers(peers) => sessions.set_peers(&peers, &transport),
-                    Request::Init { .. } | Request::Status => {}
+                    Request::Init { .. } | Request::Status | Request::StatusIfConfined => {}
                 }
                 tokio::spawn(reply(agent, Ok(sessions.handshaken_peers())));
             }

@@ -4,7 +4,8 @@
 //! **Invariant:** the link and key outlive the daemon. Without a daemon, packets are dropped instead of taking another
 //! route. The next daemon has the same identity, so its peers need no update from a server.
 //! **Invariant:** a daemon outlives the agent and exits when its link's key is rotated, which happens while the link is
-//! unused. A new release therefore takes over without packet loss.
+//! unused. A new release therefore takes over without packet loss. Only a daemon that is not confined is replaced at
+//! once, because the next rotation may be a day away, or never come.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -70,6 +71,9 @@ impl UserspaceLink {
     }
 
     pub(super) fn set_peers(&self, peers: &BTreeSet<Peer>) -> io::Result<()> {
+        if self.call(&Request::StatusIfConfined)?.is_none() {
+            self.stop()?;
+        }
         let request = Request::SetPeers(peers.clone());
         if self.call(&request)?.is_none() && !peers.is_empty() {
             self.start()?;
@@ -147,5 +151,42 @@ fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         removed => removed,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Acts as a daemon that knows the `known` requests, and returns whether an agent that takes it over stops it.
+    fn is_stopped(known: &'static [&str]) -> bool {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let listener = UnixListener::bind(dir.path().join(SOCKET)).expect("the path is free");
+        let daemon = std::thread::spawn(move || {
+            loop {
+                let (mut agent, _) = listener.accept().expect("an agent connects");
+                let request = io::read_to_string(&agent).expect("a request");
+                if known.iter().any(|name| request.contains(&format!("\"{name}\""))) {
+                    agent.write_all(br#"{"Ok":[]}"#).expect("the agent waits");
+                }
+                if request.contains("Stop") || request.contains("SetPeers") {
+                    return request.contains("Stop");
+                }
+            }
+        });
+        let link = UserspaceLink {
+            link: "unused".to_string(),
+            port: 0,
+            dir: dir.path().to_path_buf(),
+            arguments: Vec::new(),
+        };
+        link.set_peers(&BTreeSet::new()).expect("the peers are set");
+        daemon.join().expect("the daemon ran")
+    }
+
+    #[test]
+    fn only_a_daemon_that_is_not_confined_is_replaced() {
+        assert!(is_stopped(&["SetPeers", "Status", "Stop"]));
+        assert!(!is_stopped(&["SetPeers", "Status", "Stop", "StatusIfConfined"]));
     }
 }

@@ -186,6 +186,21 @@ fn a_route_to_the_replica_pool_reaches_no_unpublished_port() {
             assert_eq!(get(&cluster, "h1", &format!("{via}:8080")), "container");
         }
     }
+
+    // Nor does a route through a VXLAN link to the replica's node.
+    let own = cluster
+        .lab
+        .exec("h2", &["ip", "-brief", "link", "show", "gantry0t"])
+        .ok();
+    let mac = own.split_whitespace().nth(2).expect("the link has a MAC address");
+    let link = format!(
+        "ip link add stranger type vxlan id 7602 remote 10.77.0.2 dstport 7602
+        ip link set stranger address 02:42:0a:80:09:01 up
+        ip route replace {address} dev stranger src 10.77.0.1
+        ip neighbor add {address} dev stranger lladdr {mac}"
+    );
+    let _ = cluster.lab.exec("h1", &["sh", "-ec", &link]).ok();
+    assert_eq!(get(&cluster, "h1", address), "", "through the tunnel");
 }
 
 #[test]

@@ -109,7 +109,9 @@ fn is_node_starting(survey: &Survey, id: &str) -> bool {
 
 fn tunnel_problem(transport: Transport) -> (Status, &'static str, String) {
     const CUT_OFF: &str = "their replicas cannot reach each other";
-    let vxlan = format!("allow UDP {VXLAN_PORT} (VXLAN) between the nodes");
+    let vxlan = format!(
+        "allow UDP {VXLAN_PORT} (VXLAN) between the nodes, and let each advertise the address that it sends from"
+    );
     let [first, second] = WIREGUARD_PORTS;
     match transport {
         Transport::Direct => (

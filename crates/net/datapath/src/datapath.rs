@@ -216,7 +216,7 @@ impl NodeDatapath {
             None => self.apply_all(plan).await?,
             Some(before) => self.apply_change(&before, plan).await?,
         };
-        self.anchor.ensure(&self.watch, plan).await;
+        self.anchor.ensure(&self.watch, plan, self.tunnels.filter()).await;
         self.set_floating(plan);
         let plan = Arc::new(plan.clone());
         self.prober.set_plan(Arc::clone(&plan));
@@ -254,7 +254,7 @@ impl NodeDatapath {
                 self.demand.prepare(&self.watch, &plan.demand).await;
                 self.demand.commit(&plan.demand);
                 self.set_floating(plan);
-                self.anchor.restore(&self.watch, plan).await;
+                self.anchor.restore(&self.watch, plan, None).await;
                 return Ok(Report::default());
             }
         }
@@ -299,9 +299,11 @@ impl NodeDatapath {
         }
         if drift.links {
             self.repair_links(plan).await?;
+            // The probes may have changed whose plain packets are admitted.
+            self.anchor.ensure(&self.watch, plan, self.tunnels.filter()).await;
         }
         if drift == Drift::ALL {
-            self.anchor.restore(&self.watch, plan).await;
+            self.anchor.restore(&self.watch, plan, self.tunnels.filter()).await;
         }
         Ok(())
     }

@@ -1,6 +1,8 @@
 //! Commits nftables transactions by running `nft`. Each run takes 2.5 ms, or longer with many rules. Small transactions
 //! avoid that cost (`nft_netlink`).
 
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::process::Output;
 
 use crate::watch::DriftWatcher;
@@ -56,6 +58,13 @@ pub(crate) async fn has_chain(table: &str, chain: &str) -> Result<bool, NetworkE
 pub(crate) async fn list_with_elements(object: &[&str]) -> Result<String, NetworkError> {
     let output = run(&[&["-n", "-s", "list"][..], object].concat(), "").await?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Returns the elements of a set of IPv4 addresses. A set that does not exist has none.
+pub(crate) async fn addresses_in(table: &str, set: &str) -> Result<BTreeSet<Ipv4Addr>, NetworkError> {
+    let listing = list_with_elements(&["set", "ip", table, set]).await?;
+    let words = listing.split(|character: char| character == ',' || character.is_whitespace());
+    Ok(words.filter_map(|word| word.parse().ok()).collect())
 }
 
 async fn exists(arguments: &[&str]) -> Result<bool, NetworkError> {

@@ -9,7 +9,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
 use gantry_env::{Env, System};
-use gantry_netplan::TunnelEnd;
+use gantry_netplan::{PLAIN_QUERY_ID, TunnelEnd};
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockProtocol, SockType, SockaddrIn, bind, setsockopt, socket, sockopt,
 };
@@ -25,6 +25,8 @@ const TUNNEL_ID: Identifier = *b"gt";
 /// Echo identifier of direct probes. It differs because other nodes use one return path for all requests with the same
 /// identifier.
 const DIRECT_ID: Identifier = *b"gs";
+/// Echo identifier of probes through a WireGuard link.
+const ENCRYPTED_ID: Identifier = *b"gw";
 
 /// Size of the IPv4 header without options that the kernel prepends to a request.
 const HEADER_BYTES: u32 = 20;
@@ -40,15 +42,38 @@ pub(crate) async fn via_tunnel(link: &str, ends: &BTreeSet<TunnelEnd>) -> io::Re
     probe(socket, TUNNEL_ID, ends, TunnelEnd::mark).await
 }
 
+/// Returns the gateway addresses that replied through the WireGuard link, whatever this node's routes to them are.
+pub(crate) async fn via_wireguard(link: &str, ends: &BTreeSet<TunnelEnd>) -> io::Result<BTreeSet<Ipv4Addr>> {
+    if ends.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let socket = open()?;
+    setsockopt(&socket, sockopt::BindToDevice, &OsString::from(link))?;
+    probe(socket, ENCRYPTED_ID, ends, |_| 0).await
+}
+
 /// Returns the gateway addresses that replied to unencapsulated packets from this node's gateway address `own`.
 pub(crate) async fn direct(own: Option<Ipv4Addr>, ends: &BTreeSet<TunnelEnd>) -> io::Result<BTreeSet<Ipv4Addr>> {
+    along_routes(own, DIRECT_ID, ends).await
+}
+
+/// Returns the gateway addresses of the nodes that would accept plain packets from this one.
+pub(crate) async fn plain_query(own: Option<Ipv4Addr>, ends: &BTreeSet<TunnelEnd>) -> io::Result<BTreeSet<Ipv4Addr>> {
+    along_routes(own, PLAIN_QUERY_ID, ends).await
+}
+
+async fn along_routes(
+    own: Option<Ipv4Addr>,
+    identifier: Identifier,
+    ends: &BTreeSet<TunnelEnd>,
+) -> io::Result<BTreeSet<Ipv4Addr>> {
     let Some(own) = own.filter(|_| !ends.is_empty()) else {
         return Ok(BTreeSet::new());
     };
     let socket = open()?;
     let [a, b, c, d] = own.octets();
     bind(socket.as_raw_fd(), &SockaddrIn::new(a, b, c, d, 0))?;
-    probe(socket, DIRECT_ID, ends, |_| 0).await
+    probe(socket, identifier, ends, |_| 0).await
 }
 
 /// Probes each gateway with packets of the given sizes, over the path that replica traffic takes. Returns the largest

@@ -1,5 +1,5 @@
 //! Tracks peer reachability by periodically probing every other node through its tunnel, and also directly if it uses
-//! the direct transport or WireGuard.
+//! the direct transport or WireGuard. Further probes confirm the steps to and from encryption ([`EncryptionStep`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use gantry_model::net::Ipv4Net;
-use gantry_netplan::{PeerTransport, TunnelEnd};
+use gantry_netplan::{EncryptionStep, PeerTransport, TunnelEnd};
 use tokio::sync::watch;
 
 use crate::ping;
@@ -17,7 +17,7 @@ use crate::watch::LinkNotifier;
 
 /// Probe interval while all nodes reply. Costs two packets in each direction per node.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// Probe interval while a node does not reply, because it has just joined or is down.
+/// Probe interval while a node does not reply, because it has just joined or is down, and while encryption is switched.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A transport counts as broken after this many consecutive missed replies.
 const MISSED_MAX: u32 = 3;
@@ -33,6 +33,17 @@ pub(crate) struct ProbeTargets {
     pub(crate) transports: BTreeMap<TunnelEnd, PeerTransport>,
     /// The MTU of the outgoing link for each node.
     pub(crate) link_mtus: Vec<(TunnelEnd, u32)>,
+    /// The active WireGuard link.
+    pub(crate) wireguard_link: String,
+    /// The steps that wait for a confirmation.
+    pub(crate) awaited: BTreeMap<TunnelEnd, EncryptionStep>,
+}
+
+impl ProbeTargets {
+    fn awaiting(&self, step: EncryptionStep) -> impl Iterator<Item = TunnelEnd> {
+        let ends = self.awaited.iter().filter(move |(_, awaited)| **awaited == step);
+        ends.map(|(end, _)| *end)
+    }
 }
 
 /// The reachability of other nodes, by subnet.
@@ -44,6 +55,8 @@ pub(crate) struct PeerReachability {
     pub(crate) direct_broken: BTreeSet<Ipv4Net>,
     /// Nodes that reply through WireGuard, but not through the VXLAN tunnel inside it.
     pub(crate) wireguard_only: BTreeSet<Ipv4Net>,
+    /// The awaited steps that may be taken.
+    pub(crate) confirmed: BTreeMap<Ipv4Net, EncryptionStep>,
 }
 
 /// Probes until the target channel is closed, and notifies when reachability changes.
@@ -59,17 +72,21 @@ pub(crate) async fn probe(
             if now.transports.is_empty() {
                 return std::future::pending().await;
             }
-            let round = Round::probe(&now).await.unwrap_or_else(|error| {
+            let round = Round::probe(&now, &history).await.unwrap_or_else(|error| {
                 tracing::debug!(%error, link = now.link, "failed to probe other nodes");
                 Round::default()
             });
-            let reachability = history.record(&now.transports, &round);
+            let reachability = PeerReachability {
+                confirmed: history.confirm(&now.awaited, &round),
+                ..history.record(&now.transports, &round)
+            };
             if known.load().as_deref() != Some(&reachability) {
                 known.store(Some(Arc::new(reachability)));
                 notifier.notify();
             }
-            let all = round.by_tunnel.len() == now.transports.len();
-            tokio::time::sleep(if all { PROBE_INTERVAL } else { RETRY_INTERVAL }).await;
+            let is_switching = now.awaited.values().any(|step| *step != EncryptionStep::SendEncrypted);
+            let is_settled = round.by_tunnel.len() == now.transports.len() && !is_switching;
+            tokio::time::sleep(if is_settled { PROBE_INTERVAL } else { RETRY_INTERVAL }).await;
         };
         tokio::select! {
             changed = targets.changed() => if changed.is_err() { return },
@@ -83,23 +100,37 @@ pub(crate) async fn probe(
 struct Round {
     by_tunnel: BTreeSet<Ipv4Addr>,
     direct: BTreeSet<Ipv4Addr>,
+    /// Those whose reply came out of WireGuard.
+    encrypted: BTreeSet<Ipv4Addr>,
+    /// Those that accept plain packets.
+    accepting_plain: BTreeSet<Ipv4Addr>,
 }
 
 impl Round {
-    async fn probe(targets: &ProbeTargets) -> io::Result<Self> {
+    async fn probe(targets: &ProbeTargets, history: &ProbeHistory) -> io::Result<Self> {
         let all: BTreeSet<TunnelEnd> = targets.transports.keys().copied().collect();
         let direct = targets
             .transports
             .iter()
             .filter(|(_, transport)| matches!(transport, PeerTransport::Direct | PeerTransport::WireGuard));
         let direct: BTreeSet<TunnelEnd> = direct.map(|(end, _)| *end).collect();
-        let (by_tunnel, direct) = tokio::join!(
+        // A node that replies to plain packets demands no encryption.
+        let silent = targets.awaiting(EncryptionStep::SendEncrypted);
+        let silent = silent.filter(|end| history.silent.contains_key(end));
+        let encrypted = targets.awaiting(EncryptionStep::RefusePlain).chain(silent).collect();
+        let queried = targets.awaiting(EncryptionStep::SendPlain).collect();
+        let (by_tunnel, direct, encrypted, accepting_plain) = tokio::join!(
             ping::via_tunnel(&targets.link, &all),
-            ping::direct(targets.gateway, &direct)
+            ping::direct(targets.gateway, &direct),
+            ping::via_wireguard(&targets.wireguard_link, &encrypted),
+            ping::plain_query(targets.gateway, &queried)
         );
         Ok(Self {
             by_tunnel: by_tunnel?,
             direct: direct?,
+            // A node without keys has no such link.
+            encrypted: encrypted.unwrap_or_default(),
+            accepting_plain: accepting_plain?,
         })
     }
 }
@@ -111,9 +142,39 @@ struct ProbeHistory {
     by_tunnel: BTreeMap<TunnelEnd, u32>,
     /// Missed direct probes since the last reply, counted while the tunnel works.
     direct: BTreeMap<TunnelEnd, u32>,
+    /// The awaited step of each node that has not replied over its transport, and the number of such rounds.
+    silent: BTreeMap<TunnelEnd, (EncryptionStep, u32)>,
 }
 
 impl ProbeHistory {
+    /// Returns the awaited steps that this round confirms. A node that stays silent has no traffic that a step could interrupt.
+    fn confirm(
+        &mut self,
+        awaited: &BTreeMap<TunnelEnd, EncryptionStep>,
+        round: &Round,
+    ) -> BTreeMap<Ipv4Net, EncryptionStep> {
+        let before = std::mem::take(&mut self.silent);
+        let mut confirmed = BTreeMap::new();
+        for (end, step) in awaited {
+            let has_replied = round.by_tunnel.contains(&end.gateway) || round.direct.contains(&end.gateway);
+            let mut missed = 0;
+            if !has_replied {
+                let earlier = before.get(end).filter(|(earlier, _)| earlier == step);
+                missed = earlier.map_or(1, |(_, missed)| missed.saturating_add(1));
+                self.silent.insert(*end, (*step, missed));
+            }
+            let is_confirmed = match step {
+                EncryptionStep::RefusePlain => round.encrypted.contains(&end.gateway) || missed >= MISSED_MAX,
+                EncryptionStep::SendPlain => round.accepting_plain.contains(&end.gateway) || missed >= MISSED_MAX,
+                EncryptionStep::SendEncrypted => round.encrypted.contains(&end.gateway) && !has_replied,
+            };
+            if is_confirmed {
+                confirmed.insert(end.subnet, *step);
+            }
+        }
+        confirmed
+    }
+
     fn record(&mut self, transports: &BTreeMap<TunnelEnd, PeerTransport>, round: &Round) -> PeerReachability {
         for (end, transport) in transports {
             if !round.by_tunnel.contains(&end.gateway) {
@@ -144,6 +205,7 @@ impl ProbeHistory {
             wireguard_only: wireguard_only.map(|(end, _)| end.subnet).collect(),
             direct_broken: lossy.map(|(end, _)| end.subnet).collect(),
             by_tunnel: self.by_tunnel.keys().map(|end| end.subnet).collect(),
+            confirmed: BTreeMap::new(),
         }
     }
 }
@@ -171,6 +233,7 @@ mod tests {
             let round = Round {
                 by_tunnel: replied(*by_tunnel),
                 direct: replied(*direct),
+                ..Round::default()
             };
             let reachability = history.record(&transports, &round);
             let is_one = |subnets: BTreeSet<Ipv4Net>| subnets == BTreeSet::from([end(1).subnet]);
@@ -180,11 +243,29 @@ mod tests {
     }
 
     #[test]
+    fn silence_confirms_a_step_only_after_three_rounds_and_never_starts_encryption() {
+        use EncryptionStep::{RefusePlain, SendEncrypted, SendPlain};
+        let awaited = BTreeMap::from([(end(1), RefusePlain), (end(2), SendPlain), (end(3), SendEncrypted)]);
+        let replies = Round {
+            direct: awaited.keys().map(|end| end.gateway).collect(),
+            ..Round::default()
+        };
+        let silence = Round::default();
+        let mut history = ProbeHistory::default();
+        for round in [&silence, &silence, &replies, &replies, &replies, &silence, &silence] {
+            assert_eq!(history.confirm(&awaited, round), BTreeMap::new());
+        }
+        let confirmed = history.confirm(&awaited, &silence);
+        assert_eq!(Vec::from_iter(confirmed.into_values()), [RefusePlain, SendPlain]);
+    }
+
+    #[test]
     fn wireguard_is_known_to_work_without_vxlan() {
         let transports = BTreeMap::from([1, 2, 3].map(|number| (end(number), PeerTransport::WireGuard)));
         let round = Round {
             by_tunnel: [end(1).gateway].into(),
             direct: [end(1).gateway, end(2).gateway].into(),
+            ..Round::default()
         };
         let reachability = ProbeHistory::default().record(&transports, &round);
         assert_eq!(reachability.wireguard_only, BTreeSet::from([end(2).subnet]));

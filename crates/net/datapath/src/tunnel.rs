@@ -4,16 +4,18 @@
 //! **Invariant:** no client packet enters a tunnel before the peer has replied through it. A kernel without VXLAN, a
 //! firewall on the path or an agent of another release therefore only causes the client's source address to be lost.
 //! **Invariant:** traffic that must be encrypted never falls back to another transport.
+//! **Invariant:** a new agent admits plain packets from the same peers as its predecessor, until the probes show that it need not.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use gantry_model::net::Ipv4Net;
 use gantry_netplan::{
-    PeerPath, PeerTransport, Plan, TunnelEnd, TunnelLinks, VXLAN_PORT, VXLAN_VNI, render_tunnels, render_tunnels_ipv6,
+    ENCRYPTED_NODES_SET, EncryptionStep, PeerDecision, PeerPath, PeerState, PeerTransport, Plan, TunnelEnd,
+    TunnelFilter, TunnelLinks, VXLAN_PORT, VXLAN_VNI, render_tunnels, render_tunnels_ipv6,
 };
 use rtnetlink::LinkVxlan;
 use tokio::sync::{Mutex, watch};
@@ -43,6 +45,8 @@ pub(crate) struct Tunnels {
     limits: Arc<ArcSwapOption<PathMtus>>,
     /// Next hops of the routes to other nodes' replicas, except for nodes that use the direct transport.
     targets: ArcSwap<BTreeMap<Ipv4Net, Target>>,
+    /// `None` until the transports have been chosen.
+    filter: ArcSwapOption<TunnelFilter>,
     encrypted: EncryptedLinks,
     /// Whether a failure to set up tunnels has been logged.
     warned: AtomicBool,
@@ -116,6 +120,11 @@ struct AppliedState {
     transports: BTreeMap<TunnelEnd, PeerTransport>,
     link_mtus: Vec<(TunnelEnd, u32)>,
     limits: Arc<PathMtus>,
+    /// The gateway addresses of the peers whose plain packets are admitted.
+    plain: BTreeSet<Ipv4Addr>,
+    awaited: BTreeMap<TunnelEnd, EncryptionStep>,
+    /// Whether the VXLAN link may exist, and thus needs rules.
+    has_link: bool,
     /// The IPv4 rules, followed by the IPv6 rules if IPv6 is in use.
     rules: Vec<String>,
 }
@@ -142,6 +151,7 @@ impl Tunnels {
             probe_targets,
             reachability,
             targets: ArcSwap::default(),
+            filter: ArcSwapOption::empty(),
             warned: AtomicBool::new(false),
             limits,
             tasks,
@@ -156,6 +166,11 @@ impl Tunnels {
     /// Returns the WireGuard status that other nodes need.
     pub(crate) fn status(&self) -> TunnelStatus {
         self.encrypted.status()
+    }
+
+    /// Returns whose packets the node admits, or `None` before the first [`Self::ensure_peers`].
+    pub(crate) fn filter(&self) -> Option<Arc<TunnelFilter>> {
+        self.filter.load_full()
     }
 
     /// Returns the next hop of the route to a node's replicas.
@@ -210,8 +225,20 @@ impl Tunnels {
     /// Sets up the plan's tunnels for an underlay with the given MTU. Missing kernel support is not an error.
     pub(crate) async fn ensure_peers(&self, links: &Links, plan: &Plan, mtu: u32) -> Result<(), NetworkError> {
         let mut applied = self.applied.lock().await;
-        let transports = self.choose_transports(links, plan, &applied).await?;
-        if transports.is_empty() && applied.transports.is_empty() {
+        if self.filter.load().is_none() {
+            applied.has_link = links.find(&self.links.vxlan).await?.is_some();
+            if applied.has_link {
+                applied.plain = self.inherited_plain_peers().await?;
+            }
+        }
+        let decisions = self.decide(links, plan, &applied).await?;
+        self.set_filter(plan, &decisions, &mut applied);
+        let transports = decisions
+            .iter()
+            .map(|(end, decision)| (*end, decision.transport))
+            .collect();
+        applied.has_link |= !decisions.is_empty();
+        if !applied.has_link {
             return Ok(());
         }
         if self.limits.load().is_none() {
@@ -242,14 +269,37 @@ impl Tunnels {
         self.tolerate(result.map(|_| ()))
     }
 
-    async fn choose_transports(
+    /// Returns the addresses from which the previous agent's rules admit plain packets. Those of release 0.1.0 refuse no peer.
+    async fn inherited_plain_peers(&self) -> Result<BTreeSet<Ipv4Addr>, NetworkError> {
+        let known = nft::addresses_in(&self.table, "nodes").await?;
+        Ok(&known - &nft::addresses_in(&self.table, ENCRYPTED_NODES_SET).await?)
+    }
+
+    fn set_filter(&self, plan: &Plan, decisions: &BTreeMap<TunnelEnd, PeerDecision>, applied: &mut AppliedState) {
+        let plain = decisions.iter().filter(|(_, decision)| decision.accepts_plain);
+        let plain: BTreeSet<TunnelEnd> = plain.map(|(end, _)| *end).collect();
+        applied.plain = plain.iter().map(|end| end.gateway).collect();
+        let awaited = decisions
+            .iter()
+            .filter_map(|(end, decision)| Some((*end, decision.awaited?)));
+        applied.awaited = awaited.collect();
+        let filter = TunnelFilter::new(plan, &self.links, plain);
+        // The anchor compares the filter on every apply, which costs nothing for the same allocation.
+        if self.filter.load().as_deref() != Some(&filter) {
+            self.filter.store(Some(Arc::new(filter)));
+        }
+    }
+
+    /// Chooses the transport to each peer, and whether its plain packets are admitted.
+    async fn decide(
         &self,
         links: &Links,
         plan: &Plan,
         applied: &AppliedState,
-    ) -> Result<BTreeMap<TunnelEnd, PeerTransport>, NetworkError> {
+    ) -> Result<BTreeMap<TunnelEnd, PeerDecision>, NetworkError> {
         let reachability = self.reachability.load_full().unwrap_or_default();
-        let mut transports = BTreeMap::new();
+        let routes = links.own_routes().await?;
+        let mut decisions = BTreeMap::new();
         for end in plan.tunnel_ends() {
             let can_encrypt = self.encrypted.can_reach(&end, plan);
             // Used while there is no route to the node. One may appear at any time and lead through a router.
@@ -261,9 +311,15 @@ impl Tunnels {
                 is_in_kernel: self.status().is_in_kernel && plan.kernel_wireguard.contains(&end.subnet),
                 supports_vxlan: end.node.is_ipv4(),
             };
-            transports.insert(end, PeerTransport::choose(plan.encryption, between));
+            let state = PeerState {
+                can_encrypt,
+                sends_encrypted: matches!(routes.get(&end.subnet), Some(Target::Link(..))),
+                accepts_plain: applied.plain.contains(&end.gateway),
+                confirmed: reachability.confirmed.get(&end.subnet).copied(),
+            };
+            decisions.insert(end, state.towards(PeerTransport::choose(plan.encryption, between)));
         }
-        Ok(transports)
+        Ok(decisions)
     }
 
     /// Creates the links and peer entries.
@@ -361,23 +417,25 @@ impl Tunnels {
         force: bool,
     ) -> Result<(), NetworkError> {
         let mut applied = self.applied.lock().await;
-        if applied.transports.is_empty() && applied.rules.is_empty() {
+        let Some(filter) = self.filter().filter(|_| applied.has_link) else {
             return Ok(());
-        }
+        };
         let reachability = self.reachability.load_full();
-        // Keep the previous agent's rules until reachability is known.
-        if force || reachability.is_some() || !nft::has_table(&self.table).await? {
+        // Keep the previous agent's rules until reachability is known. Without peers, it never is.
+        let is_known = reachability.is_some() || applied.transports.is_empty();
+        if force || is_known || !applied.rules.is_empty() || !nft::has_table(&self.table).await? {
             let reached = reachability
                 .map(|reachability| reachability.by_tunnel.clone())
                 .unwrap_or_default();
-            let mut rules = vec![render_tunnels(plan, &self.table, &self.links, &reached)];
-            rules.extend(
-                plan.has_ipv6()
-                    .then(|| render_tunnels_ipv6(plan, &self.table, &self.links, &reached)),
-            );
+            let table = &self.table;
+            let mut rules =
+                vec![render_tunnels(plan, table, &self.links, &reached) + &filter.render(&format!("ip {table}"))];
+            if plan.has_ipv6() {
+                rules.push(render_tunnels_ipv6(plan, table, &self.links, &reached) + &filter.render_ipv6(table));
+            }
             if force || applied.rules != rules {
                 applied.rules.clear();
-                let committed = self.commit(watch, &rules, plan).await;
+                let committed = self.commit(watch, &rules, &filter, plan).await;
                 if committed.is_ok() {
                     applied.rules = rules;
                 }
@@ -389,6 +447,8 @@ impl Tunnels {
             gateway: Some(plan.gateway.address),
             transports: applied.transports.clone(),
             link_mtus: applied.link_mtus.clone(),
+            wireguard_link: self.links.wireguard[plan.key_epoch.active()].clone(),
+            awaited: applied.awaited.clone(),
         };
         self.probe_targets.send_if_modified(|before| {
             let is_new = *before != probe_targets;
@@ -398,10 +458,26 @@ impl Tunnels {
         Ok(())
     }
 
-    /// Commits each family separately, so that missing IPv6 support does not affect IPv4.
-    async fn commit(&self, watch: &DriftWatcher, rules: &[String], plan: &Plan) -> Result<(), NetworkError> {
-        for text in rules {
-            watch.tracked(nft::commit(&self.table, text)).await?;
+    /// Commits each family separately, so that missing IPv6 support does not affect IPv4. A kernel that rejects the IPv4 rules, for
+    /// example for lack of conntrack zones, still gets the filter.
+    async fn commit(
+        &self,
+        watch: &DriftWatcher,
+        rules: &[String],
+        filter: &TunnelFilter,
+        plan: &Plan,
+    ) -> Result<(), NetworkError> {
+        for (index, text) in rules.iter().enumerate() {
+            let committed = watch.tracked(nft::commit(&self.table, text)).await;
+            if index == 0 && matches!(committed, Err(NetworkError::Rules { .. })) {
+                let table = format!("ip {}", self.table);
+                let text = format!(
+                    "add table {table}\ndelete table {table}\nadd table {table}\n{}",
+                    filter.render(&table)
+                );
+                watch.tracked(nft::commit(&self.table, &text)).await?;
+            }
+            committed?;
         }
         if !plan.has_ipv6() {
             nft::remove_ipv6(watch, &self.table).await?;
@@ -432,6 +508,7 @@ impl Tunnels {
         *applied = AppliedState::default();
         self.probe_targets.send_replace(ProbeTargets::default());
         self.targets.store(Arc::default());
+        self.filter.store(None);
         nft::delete_table(&self.table).await?;
         links.delete_tunnel_rules().await?;
         links.delete(&self.links.vxlan).await?;

@@ -2,6 +2,7 @@
 //! `tests/vm/run` does, some tests use it on one end and the userspace implementation on the other.
 
 mod lab;
+mod members;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,10 +12,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
+use gantry_datapath::Drift;
 use gantry_env::{Env, System};
 use gantry_model::spec::{PortMode, Protocol};
-use gantry_model::{Encryption, KeyEpoch};
-use lab::{Lab, Node, OUTSIDE, eventually, port, request_tcp, service, underlay_address};
+use gantry_model::{Encryption, KeyEpoch, NodeId};
+use lab::anchor::AnchorOwner;
+use lab::{Lab, Node, OUTSIDE, Replica, eventually, port, request_tcp, service, underlay_address};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -248,28 +251,7 @@ fn no_packet_is_lost_during_key_rotation() {
     eventually("the replica on the other node responds", || {
         first.run(move || request_tcp(to)).is_ok()
     });
-    let stop = Arc::new(AtomicBool::new(false));
-    let is_stopped = Arc::clone(&stop);
-    std::thread::scope(|scope| {
-        let stop = SetOnDrop(stop);
-        let client = scope.spawn(|| {
-            first.run(move || async move {
-                let mut lost = Vec::new();
-                let mut ticks = tokio::time::interval(PACKET_INTERVAL);
-                ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-                while !is_stopped.load(Ordering::Relaxed) {
-                    // Leave some CPU for the nodes.
-                    ticks.tick().await;
-                    // One packet in each direction, without retransmission, so a late response is not a loss.
-                    let socket = tokio::net::UdpSocket::bind("0.0.0.0:0").await.expect("a free port");
-                    match tokio::time::timeout(lab::EXCHANGE_TIMEOUT, lab::exchange_udp(&socket, to)).await {
-                        Ok(Ok(_)) => {}
-                        failure => lost.push(format!("{failure:?}")),
-                    }
-                }
-                lost
-            })
-        });
+    assert_no_loss(&first, to, || {
         let keys = |lab: &Lab| {
             lab.nodes
                 .iter()
@@ -308,10 +290,126 @@ fn no_packet_is_lost_during_key_rotation() {
                 lab.nodes[index].apply();
             }
         }
+    });
+}
+
+/// Asserts that the client gets a response to every packet that it sends during `change`.
+fn assert_no_loss(client: &Replica, to: SocketAddr, change: impl FnOnce()) {
+    let stop = Arc::new(AtomicBool::new(false));
+    let is_stopped = Arc::clone(&stop);
+    std::thread::scope(|scope| {
+        let stop = SetOnDrop(stop);
+        let sender = scope.spawn(|| {
+            client.run(move || async move {
+                let mut lost = Vec::new();
+                let mut ticks = tokio::time::interval(PACKET_INTERVAL);
+                ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+                while !is_stopped.load(Ordering::Relaxed) {
+                    // Leave some CPU for the nodes.
+                    ticks.tick().await;
+                    // One packet in each direction, without retransmission, so a late response is not a loss.
+                    let socket = tokio::net::UdpSocket::bind("0.0.0.0:0").await.expect("a free port");
+                    match tokio::time::timeout(lab::EXCHANGE_TIMEOUT, lab::exchange_udp(&socket, to)).await {
+                        Ok(Ok(_)) => {}
+                        failure => lost.push(format!("{failure:?}")),
+                    }
+                }
+                lost
+            })
+        });
+        change();
         drop(stop);
-        let lost = client.join().expect("the client ran");
+        let lost = sender.join().expect("the client ran");
         assert!(lost.is_empty(), "packets were lost: {lost:?}");
     });
+}
+
+fn repair(node: &Node, drift: Drift) {
+    let datapath = Arc::clone(&node.datapath);
+    let plan = node.plan();
+    let repaired = node
+        .machine
+        .run(move || async move { datapath.repair(&plan, drift).await });
+    repaired.expect("the repair succeeds");
+}
+
+/// Lets the nodes act on the results of their probes until the condition holds.
+fn repair_until(lab: &Lab, what: &str, condition: impl Fn(&Lab) -> bool) {
+    let drift = Drift {
+        links: true,
+        ..Drift::default()
+    };
+    eventually(what, || {
+        lab.nodes.iter().for_each(|node| repair(node, drift));
+        condition(lab)
+    });
+}
+
+fn refuses_plain(node: &Node, peer: u8) -> bool {
+    let refused = node.machine.command("nft list set ip gantry_tunnels encrypted_nodes");
+    refused.contains(&format!("10.128.{peer}.1"))
+}
+
+fn sends_encrypted(node: &Node) -> bool {
+    node.datapath.problems().unencrypted_paths == 0
+}
+
+#[test]
+fn no_packet_is_lost_while_encryption_is_switched_on_and_off() {
+    let mut lab = mixed();
+    // These have their own copy of the filter.
+    let _owners: Vec<AnchorOwner> = lab.nodes.iter_mut().map(AnchorOwner::start).collect();
+    lab.exchange_keys();
+    let client = lab.nodes[0].replica(11);
+    let server = lab.nodes[1].replica(21);
+    assert_no_loss(&client, SocketAddr::from((server.address, 80)), || {
+        lab.nodes[0].network.encryption = Encryption::Always;
+        repair_until(&lab, "the first node encrypts", |lab| sends_encrypted(&lab.nodes[0]));
+        assert!(!refuses_plain(&lab.nodes[0], 2));
+        // A new agent does not cut off a peer that still sends plain packets.
+        lab.nodes[0].restart();
+        lab.exchange_keys();
+        repair_until(&lab, "the new agent has probed", |lab| {
+            let anchor = lab.nodes[0]
+                .machine
+                .command("nft list set inet gantry_anchor plain_nodes");
+            anchor.contains("10.77.0.2") && lab.nodes[0].reached() == 1
+        });
+
+        lab.nodes[1].network.encryption = Encryption::Always;
+        repair_until(&lab, "both refuse plain packets", |lab| {
+            refuses_plain(&lab.nodes[0], 2) && refuses_plain(&lab.nodes[1], 1)
+        });
+
+        lab.nodes[0].network.encryption = Encryption::Never;
+        repair_until(&lab, "the first node accepts them", |lab| {
+            !refuses_plain(&lab.nodes[0], 2)
+        });
+        assert!(sends_encrypted(&lab.nodes[0]), "the second node still demands it");
+        lab.nodes[1].network.encryption = Encryption::Never;
+        repair_until(&lab, "neither encrypts", |lab| !lab.nodes.iter().any(sends_encrypted));
+    });
+}
+
+/// Nodes disagree for good if only one of them sees a router in between.
+#[test]
+fn a_joining_node_encrypts_if_its_peer_demands_it() {
+    let mut lab = mixed();
+    lab.exchange_keys();
+    let client = lab.nodes[0].replica(11);
+    let server = lab.nodes[1].replica(21);
+    let node = &mut lab.nodes[0];
+    node.network.encryption = Encryption::Always;
+    let peer = node.network.peers.remove(&NodeId(2)).expect("a peer");
+    node.apply();
+    node.network.peers.insert(NodeId(2), peer);
+    node.apply();
+    assert!(refuses_plain(node, 2));
+    let to = SocketAddr::from((server.address, 80));
+    repair_until(&lab, "the replica responds", |_| {
+        client.run(move || request_tcp(to)).is_ok()
+    });
+    assert!(sends_encrypted(&lab.nodes[1]));
 }
 
 /// Bytes per transfer, and number of transfers per path.

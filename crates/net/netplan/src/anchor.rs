@@ -3,7 +3,7 @@
 //!
 //! Conntrack entries survive a flush, but the kernel stops applying them once no rule needs conntrack and no NAT chain exists. A
 //! packet to a published port then reaches the node itself, which responds with a reset. This table keeps both in use, and
-//! repeats the rules that an established connection needs in a tunnel.
+//! repeats the rules that an established connection needs in a tunnel, and the [`TunnelFilter`].
 //!
 //! Until the other tables are restored, a new connection that needs translation is dropped rather than refused, so that the
 //! client retransmits. So is every new connection of a replica that the service table has not checked, which keeps networks and
@@ -12,13 +12,14 @@
 //! **Invariant:** while the other tables exist, this one changes the fate of no packet.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use gantry_model::net::Ipv4Net;
 
 use crate::addresses::any_of;
 use crate::rules::{CLOSED, IS_CHECKED};
 use crate::tunnel::MarkRules;
-use crate::{HAS_SOCKET, Key, Plan, Ruleset, ipv6};
+use crate::{HAS_SOCKET, Key, Plan, Ruleset, TunnelFilter, ipv6};
 
 /// The names of the sets of published ports, with the family of each.
 const PORT_SETS: [(&str, &str); 2] = [("published", "ipv4"), ("published_ipv6", "ipv6")];
@@ -37,12 +38,14 @@ pub struct AnchorRules {
     chains: Vec<(&'static str, &'static str, Vec<String>)>,
     /// The elements of [`PORT_SETS`].
     ports: [BTreeSet<Key>; 2],
+    filter: Option<Arc<TunnelFilter>>,
 }
 
 impl AnchorRules {
-    /// Returns the rules for a plan. `tunnel_link` is the name of the VXLAN link.
+    /// Returns the rules for a plan. `tunnel_link` is the name of the VXLAN link. `filter` is `None` until the node has chosen its
+    /// transports.
     #[must_use]
-    pub fn of(plan: &Plan, tunnel_link: &str) -> Self {
+    pub fn of(plan: &Plan, tunnel_link: &str, filter: Option<Arc<TunnelFilter>>) -> Self {
         let pools = any_of(&plan.replica_pools);
         let in_each_family = |rule: String| {
             let translated = plan.has_ipv6().then(|| ipv6::translate(&rule));
@@ -89,6 +92,7 @@ impl AnchorRules {
                 ),
             ],
             ports: [&plan.ruleset, &plan.ruleset_ipv6].map(|ruleset| published_ports(plan, ruleset)),
+            filter,
         }
     }
 
@@ -107,6 +111,7 @@ impl AnchorRules {
                 ),
             ],
             ports: [BTreeSet::new(), BTreeSet::new()],
+            filter: None,
         }
     }
 
@@ -114,7 +119,14 @@ impl AnchorRules {
     #[must_use]
     pub fn render(&self, table: &str, before: Option<&Self>) -> String {
         let mut commands = Vec::new();
-        if before.is_none_or(|before| before.chains != self.chains) {
+        let qualified = format!("inet {table}");
+        let has_same_chains =
+            |before: &&Self| before.chains == self.chains && before.filter.is_some() == self.filter.is_some();
+        if let Some(before) = before.filter(has_same_chains) {
+            commands.extend(PORT_SETS.map(|(set, _)| format!("flush set inet {table} {set}")));
+            let changed = self.filter.as_ref().filter(|_| before.filter != self.filter);
+            commands.extend(changed.map(|filter| filter.render_update(&qualified)));
+        } else {
             let add = format!("add table inet {table} {{ flags owner; }}");
             commands.extend([add.clone(), format!("delete table inet {table}"), add]);
             for (set, _) in PORT_SETS {
@@ -132,8 +144,7 @@ impl AnchorRules {
                 commands.push(format!("add chain inet {table} {chain} {{ type {hook}; }}"));
                 commands.extend(rules.iter().map(|rule| format!("add rule inet {table} {chain} {rule}")));
             }
-        } else {
-            commands.extend(PORT_SETS.map(|(set, _)| format!("flush set inet {table} {set}")));
+            commands.extend(self.filter.as_ref().map(|filter| filter.render(&qualified)));
         }
         for ((set, _), ports) in PORT_SETS.iter().zip(&self.ports).filter(|(_, ports)| !ports.is_empty()) {
             let elements: Vec<String> = ports.iter().map(Key::to_string).collect();

@@ -29,6 +29,7 @@ mod key;
 mod link_local;
 mod mtu;
 mod namespaces;
+mod negotiation;
 mod network;
 mod plan;
 mod policy;
@@ -41,6 +42,7 @@ mod table;
 mod traffic;
 mod transport;
 mod tunnel;
+mod tunnel_filter;
 mod warning;
 mod zone;
 
@@ -59,6 +61,7 @@ pub use ipv6::{ipv6_equivalent, mapped_ipv6, mapped_ipv6_net, unmapped_ipv4};
 pub use isolation::ISOLATION_CHAIN;
 pub use key::Key;
 pub use mtu::MtuSearch;
+pub use negotiation::{EncryptionStep, PeerDecision, PeerState};
 pub use network::{Gateway, LocalDomain, LocalReplica, NodeNetwork, Peer, dns_servers};
 pub use plan::Plan;
 pub use probes::ProbeAddresses;
@@ -67,6 +70,7 @@ pub use ruleset::{Chain, Command, Rule, Ruleset, Set, SetKind};
 pub use stale::StaleFlows;
 pub use transport::{PeerPath, PeerTransport};
 pub use tunnel::{TunnelEnd, TunnelLinks, VXLAN_PORT, VXLAN_VNI, render_tunnels, render_tunnels_ipv6};
+pub use tunnel_filter::{ENCRYPTED_NODES_SET, PLAIN_QUERY_ID, TunnelFilter};
 pub use warning::Warning;
 pub use zone::{
     AddressOwner, AddressOwners, Client, HostEntry, OwnServers, SrvTarget, Zone, ZoneDelta, ZoneEntry, ZoneRecord,

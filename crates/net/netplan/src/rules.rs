@@ -613,6 +613,8 @@ fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chai
                 text("iifname != \"lo\" ip daddr 127.0.0.0/8 drop"),
                 // Anti-spoofing: a replica may use only the source address that is routed to its link.
                 text("iifname \"gv*\" fib saddr . iif oif missing drop"),
+                // Nor may another machine use the address of a local replica, which would open that replica's networks.
+                format!("ip saddr {subnet} iifname != \"gv*\" iifname != \"lo\" drop"),
             ],
         ),
         // Egress policies have base chains of their own, so that the other chains still check what they accept.

@@ -11,7 +11,8 @@
 //!   conntrack zone per sender, while all replies share a zone, so the kernel remaps a port if two connections would
 //!   look identical to the replica.
 //!
-//! The outer VXLAN packets are not tracked, because each connection would need a second or third conntrack entry.
+//! The outer VXLAN packets are not tracked, because each connection would need a second or third conntrack entry. The same
+//! table has the [`TunnelFilter`](crate::TunnelFilter), which decides who may send them.
 //!
 //! **Invariant:** only connections to nodes with a working tunnel are marked. Other connections are masqueraded to the
 //! entry node's address, as are those of the nodes' own processes, whose address is not external to every node.
@@ -136,10 +137,6 @@ pub fn render_tunnels(plan: &Plan, table: &str, links: &TunnelLinks, reachable: 
             "zones",
             "filter hook prerouting priority -300",
             vec![
-                // A container that builds VXLAN packets itself could spoof any sender. The VNI follows 12 bytes of
-                // headers.
-                format!("udp dport {VXLAN_PORT} iifname \"gv*\" @th,96,24 {VXLAN_VNI} drop"),
-                format!("udp dport {VXLAN_PORT} iifname \"gl*\" @th,96,24 {VXLAN_VNI} drop"),
                 // The probes of a node that is not known yet get no zone. Its later ones would clash with that entry, for which the
                 // kernel gives them the status `dnat`, and their replies would bypass the tunnel for ever.
                 format!("iifname \"{link}\" ip daddr != {gateway} ip saddr != @subnets ct original zone set @ll,72,16"),

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 use gantry_model::net::Ipv4Net;
-use gantry_netplan::{AnchorRules, Plan};
+use gantry_netplan::{AnchorRules, Plan, TunnelFilter};
 use gantry_sys::process::close_at_exec_from;
 use nix::errno::Errno;
 use nix::sys::stat::Mode;
@@ -74,9 +74,9 @@ impl Anchor {
 
     /// Brings the table up to date, and starts its owner if necessary. A failure is retried when the rules change, and by
     /// [`Self::restore`].
-    pub(crate) async fn ensure(&self, watch: &DriftWatcher, plan: &Plan) {
+    pub(crate) async fn ensure(&self, watch: &DriftWatcher, plan: &Plan, filter: Option<Arc<TunnelFilter>>) {
         let Some(directory) = &self.directory else { return };
-        let rules = AnchorRules::of(plan, &self.tunnel_link);
+        let rules = AnchorRules::of(plan, &self.tunnel_link, filter);
         let _owner = OWNER.lock().await;
         let mut last = self.last.lock().await;
         let is_loaded = has_service_rules(directory);
@@ -123,12 +123,12 @@ impl Anchor {
     }
 
     /// Loads the table if it lacks the service network's rules or the last attempt has failed. Otherwise its rules stay, which may be newer than the plan.
-    pub(crate) async fn restore(&self, watch: &DriftWatcher, plan: &Plan) {
+    pub(crate) async fn restore(&self, watch: &DriftWatcher, plan: &Plan, filter: Option<Arc<TunnelFilter>>) {
         let Some(directory) = &self.directory else { return };
         let has_failed = self.failure.load().is_some();
         if has_failed || !has_service_rules(directory) {
             self.last.lock().await.take();
-            self.ensure(watch, plan).await;
+            self.ensure(watch, plan, filter).await;
         }
     }
 

@@ -6,6 +6,8 @@
 
 #![expect(dead_code, reason = "each test binary uses only part of the lab")]
 
+pub mod anchor;
+
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::future::Future;
@@ -123,8 +125,7 @@ impl Machine {
     /// Runs a command that must succeed and returns its output.
     pub fn command(&self, line: &str) -> String {
         let output = self.try_command(line);
-        let line_owned = line.to_string();
-        let output = output.unwrap_or_else(|error| panic!("{}: {line_owned}: {error}", self.name));
+        let output = output.unwrap_or_else(|error| panic!("{}: {line}: {error}", self.name));
         let errors = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "{}: {line}: {errors}", self.name);
         String::from_utf8_lossy(&output.stdout).into_owned()

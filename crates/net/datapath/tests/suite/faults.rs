@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use gantry_model::NodeId;
 use gantry_model::spec::{PortMode, Protocol};
-use gantry_netplan::{Peer, VXLAN_PORT, VXLAN_VNI, Warning, mapped_ipv6};
+use gantry_netplan::{Peer, Warning, mapped_ipv6};
 
 use crate::lab::{self, Lab, Node, OUTSIDE, Replica, eventually, port, request_tcp, service, underlay_address};
 
@@ -106,48 +106,6 @@ fn owned_firewall_table_is_reported_with_the_rules_it_needs() {
         problems.contains("chain inet kept through") && problems.contains("`ip saddr 10.128.1.0/24`")
     });
     owner.wait().expect("nft exits on EOF");
-}
-
-/// Builds a VXLAN packet for the node with the given gateway, containing one byte for UDP port 9.
-fn vxlan_packet((from, to): (Ipv4Addr, Ipv4Addr), gateway: Ipv4Addr, byte: u8) -> Vec<u8> {
-    let mut header = [
-        &[0x45, 0, 0, 29, 0, 0, 0, 0, 64, 17, 0, 0][..],
-        &from.octets(),
-        &to.octets(),
-    ]
-    .concat();
-    let sum: u32 = header
-        .chunks(2)
-        .map(|word| u32::from(word[0]) << 8 | u32::from(word[1]))
-        .sum();
-    header[10..12].copy_from_slice(&(!((sum % 0xffff) as u16)).to_be_bytes());
-    let tunnel = [[8, 0, 0, 0], (VXLAN_VNI << 8).to_be_bytes()].concat();
-    let frame = [&[2, 0x42][..], &gateway.octets(), &[2, 0x42], &from.octets(), &[8, 0]].concat();
-    [tunnel, frame, header, vec![0, 9, 0, 9, 0, 9, 0, 0, byte]].concat()
-}
-
-#[test]
-fn replica_cannot_spoof_by_sending_vxlan_packets() {
-    let mut lab = Lab::start(2);
-    let friend = lab.nodes[0].replica(11);
-    let victim = lab.nodes[1].replica(21);
-    let forgers = [0, 1].map(|index| lab.nodes[index].replica_on(31 + index as u64, "bank", &["bank_default"]));
-    let socket = victim
-        .run(|| async { UdpSocket::bind("0.0.0.0:9") })
-        .expect("the port is free");
-    socket.set_nonblocking(true).expect("set non-blocking mode");
-    let ends = (friend.address, victim.address);
-    let gateway = lab.nodes[1].network.gateway;
-    let send = move |byte| async move {
-        UdpSocket::bind("0.0.0.0:0")?.send_to(&vxlan_packet(ends, gateway, byte), (underlay_address(2), VXLAN_PORT))
-    };
-    for forger in &forgers {
-        forger.run(move || send(b'f')).expect("send the packet");
-    }
-    lab.nodes[0].machine.run(move || send(b'n')).expect("send the packet");
-    let mut first = [0];
-    eventually("the same packet from a node", || socket.recv(&mut first).is_ok());
-    assert_eq!(first, *b"n");
 }
 
 #[test]

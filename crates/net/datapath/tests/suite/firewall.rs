@@ -1,16 +1,14 @@
 //! Tests replica traffic under the host's firewall, and across its reload. Needs root.
 
-use std::fs::OpenOptions;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use gantry_datapath::Drift;
 use gantry_model::spec::{PortMode, Protocol};
 use gantry_netplan::mapped_ipv6;
 
+use crate::lab::anchor::AnchorOwner;
 use crate::lab::{self, Lab, Machine, Node, OUTSIDE, Replica, eventually, port, request_tcp, service, underlay_ipv6};
 
 const OPEN: u16 = 8080;
@@ -186,39 +184,6 @@ fn nftables_input_rules_apply_to_published_ports() {
     ));
     check_all(node);
     expect_outside(&lab, OPEN, Err(ErrorKind::ConnectionRefused));
-}
-
-/// The directory of a node's anchor. Its process is stopped on drop, also if the test fails.
-pub(crate) struct AnchorOwner(PathBuf);
-
-impl AnchorOwner {
-    pub(crate) fn start(node: &mut Node) -> Self {
-        let owner = Self::configure(node);
-        node.apply();
-        owner
-    }
-
-    /// Gives the node an anchor directory without applying a plan.
-    pub(crate) fn configure(node: &mut Node) -> Self {
-        let directory = node.config.run_dir.with_file_name("anchor");
-        node.config.anchor_dir = Some(directory.clone());
-        node.restart();
-        Self(directory)
-    }
-
-    pub(crate) fn stop(&self) {
-        let mut options = OpenOptions::new();
-        options.write(true).custom_flags(nix::libc::O_NONBLOCK);
-        let _ = options
-            .open(self.0.join("commands"))
-            .and_then(|mut commands| commands.write_all(b"quit\n"));
-    }
-}
-
-impl Drop for AnchorOwner {
-    fn drop(&mut self) {
-        self.stop();
-    }
 }
 
 /// Reads the server's next response.

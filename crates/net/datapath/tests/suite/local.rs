@@ -9,7 +9,7 @@ use gantry_datapath::{Drift, LocalAttachment, LocalConfig, LocalNetwork, LocalPo
 use gantry_model::ReplicaId;
 use gantry_model::spec::Protocol;
 
-use crate::firewall::AnchorOwner;
+use crate::lab::anchor::AnchorOwner;
 use crate::lab::{self, Lab, Node, OUTSIDE, Replica, request_tcp, request_udp, underlay_address};
 
 fn at(address: Ipv4Addr, port: u16) -> SocketAddr {

@@ -117,17 +117,16 @@ fn tunnel_works_after_probes_have_arrived_before_the_rules() {
 }
 
 #[test]
-fn tunnel_works_after_probes_have_arrived_from_an_unknown_node() {
+fn the_tunnel_of_a_joining_node_works_once_the_node_is_known() {
     let mut lab = Lab::start(3);
     let sender = lab.nodes[0].id;
     let peer = lab.nodes[1].network.peers.remove(&sender).expect("a peer");
     lab.nodes[1].apply();
     lab.nodes[1].machine.command("conntrack -F");
     let repairing = lab.nodes[0].repair_drift();
-    eventually("a probe arrives, and gets no reply", || {
-        let probes = lab.nodes[1].machine.command("conntrack -L -p icmp -s 10.128.1.1");
-        probes.contains("id=26484") && lab.nodes[0].reached() == 1
-    });
+    eventually("only the third node replies", || lab.nodes[0].reached() == 1);
+    let probes = lab.nodes[1].machine.command("conntrack -L -p icmp -s 10.128.1.1");
+    assert!(!probes.contains("id=26484"), "no probe leaves the tunnel: {probes}");
     drop(repairing);
     lab.nodes[1].network.peers.insert(sender, peer);
     lab.nodes[1].apply();

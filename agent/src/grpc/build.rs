@@ -240,7 +240,7 @@ async fn revoked(service: &NodeService, request: &BuildRequest) -> ApiError {
     loop {
         tokio::time::sleep(REVOCATION_INTERVAL).await;
         let known = service.shared.cluster_view.load().isolation(&namespace).cloned();
-        if known == checked {
+        if known == checked && !service.shared.cluster_view.load().is_reserved_for_others(&namespace) {
             continue;
         }
         // The assignments may be older than the build's admission, so a server decides.

@@ -6,7 +6,7 @@ use gantry_model::assignment::{
     FrontendAssignment, GatewayAssignment, NodeAssignment, PeerAssignment, PodAssignment, ReplicaAssignment,
     RouteAssignment,
 };
-use gantry_model::object::{DataRecord, LABEL_INGRESS};
+use gantry_model::object::{DataRecord, LABEL_INGRESS, reserved_for};
 use gantry_model::phase::Desired;
 use gantry_model::resource::Isolation;
 use gantry_model::{DataId, Name, NodeId, ReplicaId, ServiceId};
@@ -53,6 +53,13 @@ impl ClusterView {
     #[must_use]
     pub fn isolation(&self, namespace: &Name) -> Option<&Isolation> {
         self.node.as_ref()?.isolated.get(namespace)
+    }
+
+    /// Returns whether this node is reserved, and not for the namespace.
+    #[must_use]
+    pub fn is_reserved_for_others(&self, namespace: &Name) -> bool {
+        let tenants = Vec::from_iter(self.node.iter().flat_map(|node| reserved_for(&node.labels)));
+        !tenants.is_empty() && !tenants.contains(&namespace.as_str())
     }
 
     /// Returns the latest assignment of a pod.

@@ -8,6 +8,8 @@ use gantry_model::spec::Mode;
 use gantry_model::{DurationMs, Hint, NodeId, Remedy, Timestamp, hint};
 use gantry_proto::Convert;
 use gantry_proto::api::ExplainReply;
+use gantry_reconcile::moves::volumes_to_drain;
+use gantry_scheduler::Tenant;
 use gantry_state::State;
 
 /// Maximum number of nodes listed in one reason.
@@ -87,6 +89,35 @@ pub fn leftover_taint(node: &Node) -> Option<String> {
     let is_left =
         node.status == NodeStatus::Ready && node.taints().iter().any(|taint| taint.key == TAINT_OUT_OF_SERVICE);
     is_left.then(|| format!("is running, but still has the taint {TAINT_OUT_OF_SERVICE}"))
+}
+
+/// Describes which other namespaces still have replicas or volumes on a reserved node.
+pub fn leftover_tenants(state: &State, node: &Node) -> Option<String> {
+    if !node.is_reserved() {
+        return None;
+    }
+    let replicas = state.replicas_on(node.id).filter(|replica| replica.holds_resources());
+    let mut namespaces = BTreeSet::from_iter(replicas.map(|replica| &replica.namespace));
+    namespaces.extend(volumes_to_drain(state, node.id).map(|record| &record.user.namespace));
+    namespaces.retain(|namespace| !Tenant::of(state, namespace).has_reserved(node));
+    let names = Vec::from_iter(namespaces.iter().map(|namespace| namespace.as_str()));
+    (!names.is_empty()).then(|| format!("is reserved, but still has replicas or volumes of {}", names.join(", ")))
+}
+
+/// Adds the namespaces that a node is reserved for, and what others have left there.
+pub fn add_reservation(reply: &mut ExplainReply, state: &State, node: &Node) {
+    if let Some(leftover) = leftover_tenants(state, node) {
+        reply.reasons.insert(0, leftover);
+        let hint = hint!(
+            "replicas leave as soon as another node can run them; move volumes with `gantry volume move VOLUME NODE`, and stop \
+             services that fit nowhere else"
+        );
+        set_hint(reply, hint);
+    }
+    if node.is_reserved() {
+        let namespaces = Vec::from_iter(node.reserved_for()).join(", ");
+        reply.reasons.insert(0, format!("is reserved for {namespaces}"));
+    }
 }
 
 /// Puts the node's conditions before the other reasons, and the remedy of the first in place of the hint.

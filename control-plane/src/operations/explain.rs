@@ -333,6 +333,9 @@ fn explain_node(context: &Context, state: &State, node: &Node) -> ExplainReply {
     reply
         .reasons
         .splice(0..0, reasons.map(|message| format!("quarantined {message}")));
+    if node.availability != Availability::Drain {
+        conditions::add_reservation(&mut reply, state, node);
+    }
     conditions::add_for_node(&mut reply, node);
     // Clients count the reasons of a drain as the replicas that remain.
     if node.availability != Availability::Drain {

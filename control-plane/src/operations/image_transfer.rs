@@ -3,14 +3,16 @@
 use std::net::{IpAddr, SocketAddr};
 
 use futures::stream::{self, StreamExt};
+use gantry_auth::{Authorizer, Scope, resource, verb};
 use gantry_leader::catalog::digest_of;
-use gantry_leader::image_access::default_builder;
+use gantry_leader::image_nodes::{ImageWork, owner_of, storage_nodes};
 use gantry_model::object::{Node, NodeStatus};
-use gantry_model::{ApiError, Digest, ImageReference};
+use gantry_model::{ApiError, Digest, ImageReference, Name};
 use gantry_proto::api::import_image_start::Format;
 use gantry_proto::api::{
     Chunk, ExportImageRequest, ImportImageChunk, ImportImageReply, SetTagsRequest, import_image_chunk,
 };
+use gantry_scheduler::Tenant;
 use gantry_state::State;
 use tonic::Streaming;
 
@@ -19,6 +21,7 @@ use super::tags;
 use crate::agents::client::agent;
 use crate::agents::node_images;
 use crate::context::Context;
+use crate::context::current_call::Call;
 use crate::context::lookup;
 use crate::context::watch_engine::ResponseStream;
 
@@ -37,11 +40,17 @@ pub async fn import_image(
         return Err(ApiError::invalid("image", "the first message must be a start message"));
     };
     let state = context.raft.linearizable().await?;
-    let node = select_storage_node(&state, &start.node, caller)?.clone();
+    let call = Call::required()?;
+    let named = start.reference.parse::<ImageReference>().map(|named| named.to_string());
+    let owner = owner_of_import(&state, &call, named.as_deref().ok())?;
+    let work = ImageWork {
+        tenant: Tenant::of_owner(&state, owner.as_ref()),
+        has_host_access: call.has_host_access,
+    };
+    let node = select_storage_node(&state, work, &start.node, caller)?.clone();
     let mut client = agent(context, &node);
     // The node is not trusted for the names in an archive: the caller reads them and sets the tags.
     let sets_tag = start.format() != Format::Archive && !start.untagged;
-    let named = start.reference.parse::<ImageReference>().map(|named| named.to_string());
     let first = stream::iter([ImportImageChunk {
         chunk: Some(import_image_chunk::Chunk::Start(start)),
     }]);
@@ -64,29 +73,59 @@ pub async fn import_image(
     Ok(reply)
 }
 
-/// Selects the node that stores an image: the requested node, else the node on the caller's machine (where the user
+/// Returns the namespace that an import is for: the one in the image's name, if the caller may add images there. Otherwise it is one of
+/// the caller's own, unless the caller may add shared images.
+fn owner_of_import(state: &State, call: &Call, reference: Option<&str>) -> Result<Option<Name>, ApiError> {
+    let may_import = |scope: Scope| call.may(state, verb::CREATE, resource::IMAGES, scope);
+    let named = reference.and_then(owner_of);
+    let named = named.filter(|namespace| may_import(Scope::of(namespace.as_str())));
+    if named.is_some() || may_import(Scope::Cluster) {
+        return Ok(named);
+    }
+    let mut own = Authorizer::new(state.rbac()).namespaces(&call.principal).into_iter();
+    let first = own.find(|namespace| may_import(Scope::of(namespace.as_str())));
+    let denied = || {
+        ApiError::denied(
+            format!("user {}", call.principal.name),
+            "may add images to no namespace",
+        )
+    };
+    first.cloned().map(Some).ok_or_else(denied)
+}
+
+/// Selects the node that builds or stores an image: the requested node, else the node on the caller's machine (where the user
 /// expects the image), else the default builder. A node is trusted for what it stores, so its own reports must not get it selected.
 pub fn select_storage_node<'a>(
     state: &'a State,
+    work: ImageWork<'_>,
     requested: &str,
     caller: Option<IpAddr>,
 ) -> Result<&'a Node, ApiError> {
     if !requested.is_empty() {
-        let node = lookup::node(state, requested)?;
-        return match node.status {
-            NodeStatus::Ready => Ok(node),
-            NodeStatus::Down => Err(ApiError::unavailable(format!("node {}", node.name), "is down")),
-        };
+        let node = ready_node(state, requested)?;
+        work.check_named(state, node)?;
+        return Ok(node);
     }
     let is_local = |node: &&Node| {
         let address = node.address.parse::<SocketAddr>();
-        node.status == NodeStatus::Ready && address.is_ok_and(|address| Some(address.ip().to_canonical()) == caller)
+        address.is_ok_and(|address| Some(address.ip().to_canonical()) == caller)
     };
-    let local = state.nodes().find(is_local);
-    local.or_else(|| default_builder(state)).ok_or_else(|| {
-        ApiError::unavailable("image", "no ready node is available to store it")
-            .hint("start an agent with `gantry agent --join`")
-    })
+    match storage_nodes(state, work.tenant).find(is_local) {
+        Some(local) if work.check_named(state, local).is_ok() => Ok(local),
+        Some(_) | None => work.default_node(state),
+    }
+}
+
+/// Looks up a node that a user has named.
+///
+/// # Errors
+/// Fails if it is unknown or down.
+pub fn ready_node<'a>(state: &'a State, requested: &str) -> Result<&'a Node, ApiError> {
+    let node = lookup::node(state, requested)?;
+    match node.status {
+        NodeStatus::Ready => Ok(node),
+        NodeStatus::Down => Err(ApiError::unavailable(format!("node {}", node.name), "is down")),
+    }
 }
 
 /// Exports images as one archive from a node that has all of them.

@@ -10,11 +10,13 @@ use gantry_auth::{Scope, resource, verb};
 use gantry_leader::admission::Decision;
 use gantry_leader::catalog::{point_tag, set_removal_mark};
 use gantry_leader::image_access;
+use gantry_leader::image_nodes::default_builder;
 use gantry_model::limits::{IDENTIFIER_BYTES_MAX, truncate};
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::resource::image_namespace;
 use gantry_model::{ApiError, Digest, ImageReference, Name};
 use gantry_proto::api::{Empty, NamedImage, SetTagsRequest};
+use gantry_scheduler::Tenant;
 use gantry_state::{State, Transaction};
 
 use super::exec::agent_error;
@@ -80,7 +82,7 @@ async fn confirm(context: &Context, request: &SetTagsRequest) -> Result<(), ApiE
             let state = context.raft.state();
             let name = resolve_cluster_reference(context, &tag.reference);
             let reference = normalize(name.as_ref().unwrap_or(&tag.reference))?;
-            image_access::default_builder(&state).is_some_and(Node::is_trusted_for_images)
+            default_builder(&state, Tenant::SHARED).is_some_and(Node::is_trusted_for_images)
                 || state.tag(&reference).is_some_and(|stored| stored.digest == tag.digest)
                 || is_in_tagged_index(&state, &reference, &tag.digest)
         };

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gantry_leader::admission::volume_moves::{self as admission, RestorePlan, RestoreRequest};
+use gantry_leader::image_nodes::default_builder;
 use gantry_leader::volumes::csi_backups;
 use gantry_model::object::{BackupSeries, Node, VolumeRecord};
 use gantry_model::volume_move::MovePhase;
@@ -14,6 +15,7 @@ use gantry_proto::internal::{RestoredVolume, VolumeRepository};
 use gantry_reconcile::moves::MoveGroup;
 use gantry_rpc::task;
 use gantry_rpc::turns::Turns;
+use gantry_scheduler::Tenant;
 use gantry_state::State;
 use tokio::task::JoinHandle;
 
@@ -124,7 +126,7 @@ pub async fn list(context: &Context, request: &api::VolumeBackupRequest) -> Resu
     let former = former_series(&state, &request.namespace, &request.volume).filter(|_| !has_policy && !is_ambiguous);
     let (node, repository) = match former {
         Some(series) => (
-            volume_backups::ready_node(&state, series.node)?.clone(),
+            former_reader(&state, series)?.clone(),
             volume_backups::repository_of(&state, series)?,
         ),
         None => reader(&state, record?)?,
@@ -141,6 +143,16 @@ fn former_series<'a>(state: &'a State, namespace: &str, name: &str) -> Option<&'
     state.find_backup_series(|series: &BackupSeries| {
         lookup::is_within(&series.namespace, namespace) && (series.volume == name || series.volume == full_name)
     })
+}
+
+/// Returns the node that lists the snapshots of a former volume, and so gets their credentials: the one that had the volume, unless the
+/// namespace has lost it.
+fn former_reader<'a>(state: &'a State, series: &BackupSeries) -> Result<&'a Node, ApiError> {
+    let tenant = Tenant::of(state, &series.namespace);
+    if state.node(series.node).is_none_or(|node| tenant.may_use(node)) {
+        return volume_backups::ready_node(state, series.node);
+    }
+    default_builder(state, tenant).ok_or_else(|| tenant.no_ready_node("to list snapshots on"))
 }
 
 /// Returns a node that can list the snapshots of a volume, and their repository.

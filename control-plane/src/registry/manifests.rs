@@ -295,7 +295,7 @@ impl Registry {
         let mut nodes = storage_candidates(state, &repository.name);
         nodes.sort_by_key(|node| std::cmp::Reverse(holder_counts.get(&node.id).map_or(0, |(count, _)| *count)));
         let holders: Vec<_> = holder_counts.values().map(|(_, node)| holder(node)).collect();
-        let mut last_error = no_ready_node();
+        let mut last_error = no_ready_node(state, &repository.name);
         for node in nodes {
             let request = PutManifestRequest {
                 manifest: bytes.clone(),

@@ -3,7 +3,7 @@
 //! An image is retained if it is tagged, is used by a current or rollback revision of a service, or was pushed by
 //! digest, or if a retained index lists it. Each manifest is pinned on the number of nodes given in the cluster
 //! settings. A node that is briefly down still counts. After a timeout another node replaces it, and the surplus copy
-//! is unpinned when it returns.
+//! is unpinned when it returns. Only the nodes that an owner of the image may use count, and get copies.
 //!
 //! **Invariant:** [`plan`] is pure. The effects of its actions are reported in agent inventories and feed the next
 //! plan.
@@ -15,6 +15,8 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use gantry_env::ClockHistory;
+use gantry_leader::catalog::is_on_ready_node;
+use gantry_leader::image_nodes::{CopyTargets, ImageOwners};
 use gantry_model::object::{ClusterConfig, ImageRecord, Node, NodeStatus};
 use gantry_model::{Digest, DurationMs, ErrorCode, NodeId, Timestamp};
 use gantry_proto::api::RemoveImageRequest;
@@ -91,6 +93,7 @@ pub(crate) fn plan(state: &State, now: Timestamp, history: &ClockHistory) -> Pla
         |cluster| cluster.config.image_copies,
     );
     let wanted = retained(state);
+    let owners = ImageOwners::of(state);
     let mut plan = Plan {
         ops: expired(state, history, &wanted),
         actions: Vec::new(),
@@ -121,33 +124,64 @@ pub(crate) fn plan(state: &State, now: Timestamp, history: &ClockHistory) -> Pla
                 .extend(ready.map(|node| ReplicationAction::Unpin(node.id, digest)));
             continue;
         };
-        let counted: Vec<&Node> = pinned_on
-            .filter(|node| node.status == NodeStatus::Ready || now.since(node.status_since) < COPY_LOST_AFTER)
-            .collect();
-        let ready_pinned: Vec<&Node> = rendezvous_order(counted.iter().copied().filter(ready), root);
-        if counted.len() < copies
-            && image
-                .nodes
-                .iter()
-                .any(|id| state.node(*id).is_some_and(|node| ready(&node)))
-        {
-            let is_new = |node: &&Node| ready(node) && !image.pinned_on.contains(&node.id);
-            let mut others = rendezvous_order(state.nodes().filter(is_new), root);
-            // Prefer nodes that already have the image.
-            others.sort_by_key(|node| !image.nodes.contains(&node.id));
-            let missing = copies - counted.len();
-            plan.actions.extend(
-                others
-                    .into_iter()
-                    .take(missing)
-                    .map(|node| ReplicationAction::Pin(node.id, digest)),
-            );
-        }
-        let surplus = ready_pinned.into_iter().skip(copies.max(KEPT_COPIES_MIN));
-        plan.actions
-            .extend(surplus.map(|node| ReplicationAction::Unpin(node.id, digest)));
+        let placement = CopyPlacement {
+            image,
+            digest,
+            root,
+            targets: owners.copy_targets(&image.digest, root),
+        };
+        plan.actions.extend(placement.actions(state, copies, now));
     }
     plan
+}
+
+/// A retained image, and where it belongs.
+struct CopyPlacement<'a> {
+    image: &'a ImageRecord,
+    digest: Digest,
+    /// The key that orders the nodes.
+    root: &'a str,
+    targets: CopyTargets<'a>,
+}
+
+impl CopyPlacement<'_> {
+    /// Returns the actions that lead to `copies` pinned copies, all of them on its targets.
+    fn actions(&self, state: &State, copies: usize, now: Timestamp) -> Vec<ReplicationAction> {
+        let pinned_on = self.image.pinned_on.iter().filter_map(|id| state.node(*id));
+        let (counted, misplaced): (Vec<&Node>, Vec<&Node>) = pinned_on
+            .filter(|node| node.status == NodeStatus::Ready || now.since(node.status_since) < COPY_LOST_AFTER)
+            .partition(|node| self.targets.includes(node));
+        let kept = copies.max(KEPT_COPIES_MIN);
+        let wanted = if misplaced.is_empty() { copies } else { kept };
+        let added = self.new_holders(state, wanted.saturating_sub(counted.len()));
+        let is_ready = |node: &&Node| node.status == NodeStatus::Ready;
+        // A misplaced copy stays until the targets have theirs, and for good if there is no target.
+        let is_replaced = added.is_empty() && !counted.is_empty() && counted.iter().all(is_ready);
+        let ready = rendezvous_order(counted.into_iter().filter(is_ready), self.root);
+        let replaced = misplaced.into_iter().filter(|node| is_replaced && is_ready(node));
+        let pins = added
+            .into_iter()
+            .map(|node| ReplicationAction::Pin(node.id, self.digest));
+        let surplus = ready.into_iter().skip(kept).chain(replaced);
+        let unpins = surplus.map(|node| ReplicationAction::Unpin(node.id, self.digest));
+        pins.chain(unpins).collect()
+    }
+
+    /// Returns up to `count` further nodes to pin the image, if a ready node has it.
+    fn new_holders<'a>(&self, state: &'a State, count: usize) -> Vec<&'a Node> {
+        let image = self.image;
+        if count == 0 || !is_on_ready_node(state, image) {
+            return Vec::new();
+        }
+        let candidates = state.nodes().filter(|node| {
+            node.status == NodeStatus::Ready && !image.pinned_on.contains(&node.id) && self.targets.includes(node)
+        });
+        let mut candidates = rendezvous_order(candidates, self.root);
+        // Prefer nodes that already have the image.
+        candidates.sort_by_key(|node| !image.nodes.contains(&node.id));
+        candidates.truncate(count);
+        candidates
+    }
 }
 
 /// Returns the nodes on which the leader must finish a removal: those that came back after it started, or all ready
@@ -484,6 +518,40 @@ mod tests {
         // The plan is empty once both nodes pin the image.
         objects[4] = image(1, &[3, result[1]], &[3, result[1]], ManifestMetadata::default());
         assert_eq!(plan(&state(objects), NOW), Plan::default());
+    }
+
+    #[test]
+    fn copies_leave_a_reserved_node_once_others_have_them() {
+        let plan_with = |reserved: &[u64], holders: &[u64], reference: &str| {
+            let mut objects = nodes(3);
+            for object in &mut objects {
+                if let Object::Node(node) = object
+                    && reserved.iter().any(|id| NodeId(*id) == node.id)
+                {
+                    node.labels.insert("gantry.reserved-for/bank".into(), "true".into());
+                }
+            }
+            objects.push(image(1, holders, holders, ManifestMetadata::default()));
+            objects.push(Object::Tag(TagRecord {
+                reference: reference.to_string(),
+                digest: digest(1).to_string(),
+                updated_at: Timestamp(1),
+                pushed: false,
+            }));
+            plan(&state(objects), NOW).actions
+        };
+        let pin = |node| ReplicationAction::Pin(NodeId(node), digest(1));
+        let unpin = |node| ReplicationAction::Unpin(NodeId(node), digest(1));
+        for reference in ["gantry.local/shop/web:1", "docker.io/library/web:1"] {
+            assert_eq!(plan_with(&[1], &[1, 2], reference), [pin(3)]);
+            assert_eq!(plan_with(&[1], &[1, 2, 3], reference), [unpin(1)]);
+            assert_eq!(plan_with(&[1, 2], &[1, 3], reference), [unpin(1)]);
+            assert_eq!(plan_with(&[1, 2], &[3], reference), []);
+        }
+        assert_eq!(plan_with(&[1], &[1, 2], "gantry.local/bank/web:1"), []);
+        // Without any node of its own, a namespace keeps the copies that it has, and shared images go anywhere.
+        assert_eq!(plan_with(&[1, 2, 3], &[1], "gantry.local/shop/web:1"), []);
+        assert_eq!(plan_with(&[1, 2, 3], &[1], "docker.io/library/web:1").len(), 1);
     }
 
     #[test]

@@ -30,7 +30,7 @@ const BUFFERED_CHUNKS: usize = 16;
 impl Registry {
     pub(super) async fn open_upload(&self, repository: &Repository) -> Result<String, RegistryError> {
         let state = self.latest_state().await;
-        let mut last_error = no_ready_node();
+        let mut last_error = no_ready_node(&state, &repository.name);
         for node in storage_candidates(&state, &repository.name) {
             match agent(&self.context, node).begin_upload(Empty {}).await {
                 Ok(begun) => return Ok(format!("{}.{}", node.id, begun.into_inner().upload)),

@@ -5,6 +5,7 @@ mod isolated;
 mod layers;
 mod native_api;
 mod plans;
+mod reserved_nodes;
 mod work;
 
 use std::path::Path;

@@ -38,7 +38,7 @@ use super::summaries::failed_certificates;
 use super::{RpcResult, respond};
 use crate::agents::volume_backups;
 use crate::context::Context;
-use crate::operations::conditions::leftover_taint;
+use crate::operations::conditions::{leftover_taint, leftover_tenants};
 use crate::operations::members;
 use crate::recovery::{agreement, repairs};
 
@@ -119,7 +119,7 @@ impl DiagnosticsService {
             (reply.services, reply.replicas) = workloads(&state);
         }
         if request.nodes {
-            let nodes: Vec<MemberTarget> = state.nodes().map(node_target).collect();
+            let nodes: Vec<MemberTarget> = state.nodes().map(|node| node_target(&state, node)).collect();
             let total = nodes.len();
             reply.nodes = probe_nodes(context.clone(), nodes).await;
             reply.nodes_skipped = u32::try_from(total - reply.nodes.len()).unwrap_or(u32::MAX);
@@ -144,7 +144,7 @@ impl Diagnostics for DiagnosticsService {
 /// A member, and what the state knows about it.
 type MemberTarget = (Remote, MemberProbe);
 
-fn node_target(node: &Node) -> MemberTarget {
+fn node_target(state: &State, node: &Node) -> MemberTarget {
     let known = MemberProbe {
         id: node.id.to_string(),
         name: node.name.clone(),
@@ -156,6 +156,7 @@ fn node_target(node: &Node) -> MemberTarget {
             .iter()
             .map(ToString::to_string)
             .chain(leftover_taint(node))
+            .chain(leftover_tenants(state, node))
             .collect(),
         ..MemberProbe::default()
     };

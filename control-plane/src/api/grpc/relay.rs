@@ -9,11 +9,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll};
 
+use gantry_leader::image_nodes::ImageWork;
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::{ApiError, Name, ReplicaId};
 use gantry_proto::MethodType;
 use gantry_rpc::Remote;
 use gantry_rpc::status::{from_error, to_error};
+use gantry_scheduler::Tenant;
 use gantry_state::State;
 use serde_json::json;
 use tonic::Status;
@@ -28,9 +30,6 @@ use crate::context::current_call::Call;
 use crate::context::lookup;
 use crate::operations::dynamic_admission::check_connection;
 use crate::operations::{exec, image_transfer};
-
-/// Calls that any node can serve, because their results are visible cluster-wide.
-const ANY_NODE: [&str; 3] = ["PullImage", "PushImage", "Build"];
 
 /// Relays `gantry.api.v1.Engine` calls to an agent.
 #[derive(Clone)]
@@ -63,8 +62,7 @@ impl EngineRelay {
         let call = Call::required().map_err(|error| from_error(&error))?;
         let node = match &call.replica {
             Some(replica) => node_of_replica(&self.context, &state, replica, &method, &call).await,
-            None if method == "Build" && requested.is_empty() => select_builder(&state, &call),
-            None => select_node(&state, &requested, &method),
+            None => select_node(&state, &requested, &method, &call),
         };
         let node = node.map_err(|error| from_error(&error))?;
         let channels = &self.context.channels;
@@ -126,20 +124,18 @@ async fn node_of_replica<'a>(
     Ok(node)
 }
 
-/// Selects the node for a build. The agent asks a server again whether it may run it.
-fn select_builder<'a>(state: &'a State, call: &Call) -> Result<&'a Node, ApiError> {
-    let namespace = call.audited_namespace.as_deref().and_then(|name| Name::new(name).ok());
-    if let Some(namespace) = namespace
-        && let Some(node) = gantry_leader::builds::isolated_builder(state, &namespace)?
-    {
-        return Ok(node);
+/// Selects the node for a call that is not confined to a replica. For a build, the agent asks a server again whether it may run it.
+fn select_node<'a>(state: &'a State, requested: &str, method: &str, call: &Call) -> Result<&'a Node, ApiError> {
+    if matches!(method, "Build" | "PullImage") || (method == "PushImage" && requested.is_empty()) {
+        let namespace = call.audited_namespace.as_deref().and_then(|name| Name::new(name).ok());
+        let work = ImageWork {
+            tenant: Tenant::of_owner(state, namespace.as_ref()),
+            has_host_access: call.has_host_access,
+        };
+        return image_transfer::select_storage_node(state, work, requested, None);
     }
-    image_transfer::select_storage_node(state, "", None)
-}
-
-fn select_node<'a>(state: &'a State, requested: &str, method: &str) -> Result<&'a Node, ApiError> {
-    if !requested.is_empty() || ANY_NODE.contains(&method) {
-        return image_transfer::select_storage_node(state, requested, None);
+    if !requested.is_empty() {
+        return image_transfer::ready_node(state, requested);
     }
     let mut ready = state.nodes().filter(|node| node.status == NodeStatus::Ready);
     match (ready.next(), ready.next()) {

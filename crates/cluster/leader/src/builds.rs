@@ -1,4 +1,4 @@
-//! Where the builds of a namespace run, and within which limits.
+//! Whether a build of a namespace may run on a node, and within which limits.
 //!
 //! For example, an isolated namespace has a quota of 4 GiB, of which its services take 3 GiB. Its builds on a node then share 1 GiB.
 //! They reserve nothing, so a build never keeps a service from being deployed.
@@ -8,11 +8,10 @@ use gantry_model::object::Node;
 use gantry_model::resource::Measure;
 use gantry_model::{ApiError, ByteSize, MilliCpu, Name};
 use gantry_reconcile::quota_room;
-use gantry_scheduler::is_given;
+use gantry_scheduler::Tenant;
 use gantry_state::State;
 
 use crate::dispatch::build_egress;
-use crate::image_access::best_builder;
 
 /// With less, a step would be killed before its command has started.
 const MEMORY_MIN: ByteSize = ByteSize::mib(32);
@@ -20,32 +19,13 @@ const MEMORY_MIN: ByteSize = ByteSize::mib(32);
 /// The kernel's smallest CPU quota is 1 ms, which is 0.01 CPUs with the period of 100 ms.
 const CPU_MIN: MilliCpu = MilliCpu(10);
 
-/// Returns the node that builds for an isolated namespace if the user names none; `None` for any other namespace.
-///
-/// # Errors
-/// `ErrorCode::Unavailable` if none of its nodes is ready.
-pub fn isolated_builder<'a>(state: &'a State, namespace: &Name) -> Result<Option<&'a Node>, ApiError> {
-    let Some(isolation) = state.isolation(namespace) else {
-        return Ok(None);
-    };
-    let builder = best_builder(state.nodes().filter(|node| is_given(node, Some(isolation))));
-    builder.map(Some).ok_or_else(|| {
-        ApiError::unavailable(
-            format!("namespace {namespace}"),
-            "is isolated, and has no ready node to build on",
-        )
-        .hint(format!(
-            "ask a cluster admin to run `gantry namespace update {namespace} --add-node NODE`"
-        ))
-    })
-}
-
 /// Returns the limits of a build of the namespace on a node.
 ///
 /// # Errors
-/// For an isolated namespace, `ErrorCode::Denied` if it has not been given the node, and `ErrorCode::Exhausted` if its services use up
-/// its quota.
+/// `ErrorCode::Denied` if the namespace may not use the node, and `ErrorCode::Exhausted` if it is isolated and its services use up its
+/// quota.
 pub fn admit(state: &State, namespace: &Name, node: &Node) -> Result<BuildLimits, ApiError> {
+    Tenant::of(state, namespace).require(node)?;
     let mut limits = BuildLimits {
         egress: build_egress(state, namespace),
         ..BuildLimits::default()
@@ -57,10 +37,6 @@ pub fn admit(state: &State, namespace: &Name, node: &Node) -> Result<BuildLimits
         return Ok(limits);
     };
     let object = format!("namespace {namespace}");
-    if !is_given(node, settings.isolation.as_ref()) {
-        let reason = format!("is isolated, and has not been given node {}", node.name);
-        return Err(ApiError::denied(object, reason).hint("omit --node, or name one of the namespace's nodes"));
-    }
     limits.isolation.clone_from(&settings.isolation);
     limits.cpu = quota_room(state, namespace, &Measure::cpu_limits()).map(MilliCpu);
     let memory_rooms = Measure::all_memory_limits().map(|measure| quota_room(state, namespace, &measure));

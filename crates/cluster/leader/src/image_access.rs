@@ -21,11 +21,14 @@
 //! - A node asks for the image. It [may fetch](may_fetch) it if it runs a replica of that service, but not if it only runs `blog`, unless
 //!   it builds images.
 
-use gantry_model::object::{Availability, Node, NodeCondition, NodeStatus, Release, Service, TagRecord};
+use gantry_model::object::{Node, Release, Service, TagRecord};
 use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};
 use gantry_model::spec::{ProjectMount, ServiceSpec};
 use gantry_model::{ApiError, Digest, ImageReference, Name, NodeId, REGISTRY_DEFAULT};
+use gantry_scheduler::Tenant;
 use gantry_state::{Object, Op, State, Transaction};
+
+use crate::image_nodes::default_builder;
 
 /// Returns the tag that an image gets when `namespace` pulls it with credentials, such as `gantry.local/shop/host_5000/web:v1`. There is
 /// none for a pinned image, or if that name would be invalid.
@@ -224,30 +227,6 @@ fn project_files(spec: &ServiceSpec) -> impl Iterator<Item = &String> {
     mounts.filter_map(ProjectMount::image)
 }
 
-/// Returns the node that builds, pulls and imports for a user who names none: the oldest that can, preferably one that is
-/// [trusted](Node::is_trusted_for_images). The cache is local to a node, so on another one a build of unchanged files would yield a new
-/// image, which replaces the replicas that use it.
-#[must_use]
-pub fn default_builder(state: &State) -> Option<&Node> {
-    best_builder(state.nodes())
-}
-
-/// Like [`default_builder`], among some nodes.
-pub(crate) fn best_builder<'a>(nodes: impl Iterator<Item = &'a Node>) -> Option<&'a Node> {
-    nodes
-        .filter(|node| node.status == NodeStatus::Ready)
-        .min_by_key(|node| {
-            // `false` sorts first, and an earlier criterion outweighs all later ones.
-            (
-                !node.is_trusted_for_images(),
-                node.facts.conditions.contains(&NodeCondition::DiskPressure),
-                node.availability == Availability::Drain,
-                node.joined_at,
-                node.id,
-            )
-        })
-}
-
 /// Returns whether a node has a reason to fetch an image from other nodes: its replicas need the image, the image is shared, or the node
 /// builds for a namespace that may use it.
 #[must_use]
@@ -309,19 +288,22 @@ impl RequestedImage<'_> {
     }
 }
 
-/// Returns whether a build on the node can have the image as its base. A trusted node and the default builder build for every namespace.
+/// Returns whether a build on the node can have the image as its base. A trusted node builds for every namespace, and so does the
+/// default builder unless it is reserved.
 fn may_build_with(state: &State, id: NodeId, digest: &str) -> bool {
     let Some(node) = state.node(id) else {
         return false;
     };
     node.is_trusted_for_images()
-        || default_builder(state).is_some_and(|builder| builder.id == id)
+        || (!node.is_reserved() && default_builder(state, Tenant::SHARED).is_some_and(|builder| builder.id == id))
         || builds_with(state, node, digest)
 }
 
-/// Returns whether the image is available to an isolated namespace that may build on the node.
+/// Returns whether the image is available to a namespace that builds on the node because it is isolated there, or has reserved it.
 fn builds_with(state: &State, node: &Node, digest: &str) -> bool {
-    state.isolated_namespaces().any(|(namespace, isolation)| {
-        gantry_scheduler::is_given(node, Some(isolation)) && is_available(state, namespace, digest)
-    })
+    let isolated = state.isolated_namespaces().map(|(namespace, _)| namespace.clone());
+    let reserving = node.reserved_for().filter_map(|namespace| Name::new(namespace).ok());
+    isolated
+        .chain(reserving)
+        .any(|namespace| Tenant::of(state, &namespace).may_use(node) && is_available(state, &namespace, digest))
 }

@@ -13,6 +13,7 @@
 //! | `dispatch` | computes node assignments and tracks acknowledgements |
 //! | `watchers` | tracks what the clients that watch endpoints have been sent |
 //! | `catalog`, `image_access` | record image locations, tags and removals, and who may use an image |
+//! | `image_nodes` | chooses the nodes that build, import and store images |
 //!
 //! `control-plane` drives it with Raft, gRPC and a real clock; the simulator drives the same code with seeded fakes.
 //!
@@ -29,6 +30,7 @@ mod controller;
 pub mod dispatch;
 pub mod follow;
 pub mod image_access;
+pub mod image_nodes;
 mod moves;
 mod nodes;
 pub mod refused_nodes;

@@ -16,7 +16,7 @@ use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::spec::{Mode, ServiceSpec};
 use gantry_model::volume_move::VolumeMove;
 use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId, Timestamp};
-use gantry_scheduler::{Request, eligible};
+use gantry_scheduler::{Request, Tenant, eligible};
 use gantry_state::{Key, NewEvent, Object, Op, Precondition};
 
 use crate::budget::{self, Budget, Disruption};
@@ -53,8 +53,8 @@ pub(crate) enum Disposition {
 pub(crate) struct PlanBuilder<'a> {
     pub(crate) view: &'a View<'a>,
     pub(crate) service: &'a Service,
-    /// What the service's namespace has been given, if it is isolated.
-    pub(crate) isolation: Option<&'a gantry_model::resource::Isolation>,
+    /// Decides which nodes the service's namespace may use.
+    pub(crate) tenant: Tenant<'a>,
     by_slot: &'a ReplicasBySlot<'a>,
     /// What new replicas of the current revision wait for.
     pub(crate) gate: Option<Arc<Explanation>>,
@@ -113,7 +113,7 @@ impl<'a> PlanBuilder<'a> {
         let (delay, wake_at) = disputed.or(waking).unzip();
         let gate = depends::gate(view.state, service).or(delay).map(Arc::new);
         Self {
-            isolation: view.state.isolation(&service.namespace),
+            tenant: Tenant::of(view.state, &service.namespace),
             view,
             service,
             by_slot,
@@ -690,7 +690,7 @@ impl<'a> PlanBuilder<'a> {
         let node = old_replica.node.and_then(|id| self.view.state.node(id));
         let spec = self.spec_of(revision);
         node.is_some_and(|node| {
-            node.is_schedulable_for(&spec.placement) && eligible(node, spec, self.isolation, None).is_ok()
+            node.is_schedulable_for(&spec.placement) && eligible(node, spec, self.tenant, None).is_ok()
         })
     }
 

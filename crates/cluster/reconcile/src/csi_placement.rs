@@ -14,7 +14,7 @@ use gantry_model::NodeId;
 use gantry_model::csi::{CsiPhase, CsiVolume};
 use gantry_model::object::{Availability, Node, Replica};
 use gantry_model::spec::{MountKind, ServiceSpec};
-use gantry_scheduler::{AttachLimit, CsiDemand, VolumeDemand, satisfies_any};
+use gantry_scheduler::{AttachLimit, CsiDemand, Tenant, VolumeDemand, satisfies_any};
 use gantry_state::State;
 
 /// Adds what a replica's CSI volumes require to the demand of its other data.
@@ -190,9 +190,10 @@ pub(crate) fn may_serve_volumes(state: &State, spec: &ServiceSpec, node: &Node) 
         || specs.any(|other| inline_drivers(&other).next().is_some())
 }
 
-/// Like [`may_serve_volumes`], for a node with a `NoExecute` taint. That still evicts the services without access to the mounts.
-pub(crate) fn outlasts_taint(state: &State, spec: &ServiceSpec, node: &Node) -> bool {
-    if node.metadata.tainted_at.is_empty() || spec.mode.is_job() {
+/// Like [`may_serve_volumes`], for a node that has a `NoExecute` taint or excludes the service's namespace. That still evicts the
+/// services without access to the mounts.
+pub(crate) fn outlasts_eviction(state: &State, spec: &ServiceSpec, tenant: Tenant<'_>, node: &Node) -> bool {
+    if (node.metadata.tainted_at.is_empty() && tenant.may_use(node)) || spec.mode.is_job() {
         return false;
     }
     let mut mounts = spec.containers().flat_map(|container| &container.mounts);

@@ -7,7 +7,7 @@
 
 use gantry_model::NodeId;
 use gantry_model::object::{Availability, NodeStatus, Service, Slot};
-use gantry_scheduler::{eligible, may_stay};
+use gantry_scheduler::{Tenant, eligible, may_stay};
 use gantry_state::State;
 
 use crate::plan::DesiredSlots;
@@ -19,10 +19,10 @@ pub(crate) fn slots(state: &State, service: &Service) -> DesiredSlots {
     let platform = digest
         .and_then(|digest| state.image(digest))
         .map(|image| image.platform.as_str());
-    let isolation = state.isolation(&service.namespace);
+    let tenant = Tenant::of(state, &service.namespace);
     let mut wanted = DesiredSlots::default();
     for node in state.nodes() {
-        let eligible = eligible(node, &service.spec, isolation, platform).is_ok();
+        let eligible = eligible(node, &service.spec, tenant, platform).is_ok();
         match (node.status, node.availability) {
             (NodeStatus::Down, _) => {
                 wanted.frozen.insert(Slot::Node(node.id));
@@ -32,8 +32,8 @@ pub(crate) fn slots(state: &State, service: &Service) -> DesiredSlots {
             }
             // A `NoSchedule` taint does not evict existing replicas.
             (NodeStatus::Ready, Availability::Pause | Availability::Active)
-                if may_stay(node, &service.spec, isolation).is_ok()
-                    || csi_placement::outlasts_taint(state, &service.spec, node) =>
+                if may_stay(node, &service.spec, tenant).is_ok()
+                    || csi_placement::outlasts_eviction(state, &service.spec, tenant, node) =>
             {
                 wanted.frozen.insert(Slot::Node(node.id));
             }

@@ -10,7 +10,7 @@ use gantry_model::object::Service;
 use gantry_model::resource::LabelSelector;
 use gantry_model::spec::{ConstraintKey, LocalKind, Mode, MountKind, ServiceAffinityRule, VolumeRule};
 use gantry_model::{Cause, Name, NodeId, Warning};
-use gantry_scheduler::meets_constraints;
+use gantry_scheduler::{Tenant, meets_constraints};
 use gantry_state::State;
 
 /// A bind mount of a service.
@@ -99,10 +99,10 @@ fn host_paths<'a>(state: &State, service: &'a Service) -> Vec<HostPath<'a>> {
     let written: BTreeSet<String> = data
         .filter_map(|(kind, path)| (kind == LocalKind::Bind).then_some(path))
         .collect();
-    let isolation = state.isolation(&service.namespace);
+    let tenant = Tenant::of(state, &service.namespace);
     let allowed = state
         .nodes()
-        .filter(|node| meets_constraints(node, spec, isolation).is_ok());
+        .filter(|node| meets_constraints(node, spec, tenant).is_ok());
     let nodes: Vec<NodeId> = allowed.map(|node| node.id).take(2).collect();
     let mut paths = Vec::new();
     for mount in spec.containers().flat_map(|container| &container.mounts) {

@@ -3,6 +3,7 @@
 use gantry_model::QualifiedName;
 use gantry_model::object::Node;
 use gantry_model::volume_move::MOVE_VOLUMES_MAX;
+use gantry_scheduler::Exclusion;
 
 /// Why a group cannot move. Volumes and services are named with their kind, such as `volume shop_data`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -70,6 +71,8 @@ pub enum TargetProblem {
     LacksResource { resource: &'static str },
     #[error("cannot run {service}: it {filter}")]
     Ineligible { service: String, filter: String },
+    #[error("{0}")]
+    Excluded(Exclusion),
     #[error("takes no more standby copies")]
     TooManyStandbys,
 }

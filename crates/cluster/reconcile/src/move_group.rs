@@ -6,7 +6,7 @@ use gantry_model::object::{Availability, Node, NodeStatus, Replica, Service, Slo
 use gantry_model::spec::{LocalKind, MountKind, VolumeRule};
 use gantry_model::volume_move::{MOVE_REPORTS_MAX, MOVE_VOLUMES_MAX, MovePhase, VolumeMove};
 use gantry_model::{ByteSize, MilliCpu, NodeId, ServiceId};
-use gantry_scheduler::eligible;
+use gantry_scheduler::{Tenant, eligible};
 use gantry_state::State;
 
 use crate::move_error::{MoveError, TargetProblem};
@@ -253,7 +253,7 @@ impl MoveGroup {
         }
     }
 
-    /// Checks that the node meets the constraints of the users.
+    /// Checks that the node meets the constraints of the users, and that the namespaces of the data may use it.
     ///
     /// # Errors
     /// Why it does not.
@@ -261,18 +261,27 @@ impl MoveGroup {
         for service in self.services(state) {
             let digest = service.spec.template.first().spec.image_digest.as_deref();
             let image = digest.and_then(|digest| state.image(digest));
-            let isolation = state.isolation(&service.namespace);
-            if let Err(reason) = eligible(
-                node,
-                &service.spec,
-                isolation,
-                image.map(|image| image.platform.as_str()),
-            ) {
+            let tenant = Tenant::of(state, &service.namespace);
+            if let Err(reason) = eligible(node, &service.spec, tenant, image.map(|image| image.platform.as_str())) {
                 let error = TargetProblem::Ineligible {
                     service: service.object(),
                     filter: reason.to_string(),
                 };
                 return Err(MoveError::target(node, error));
+            }
+        }
+        // Data can outlive its services.
+        self.check_tenants(state, node)
+    }
+
+    /// Checks that the namespaces of the data may use the node.
+    ///
+    /// # Errors
+    /// Why one may not.
+    pub fn check_tenants(&self, state: &State, node: &Node) -> Result<(), MoveError> {
+        for record in self.keys.iter().filter_map(|key| state.volume(key)) {
+            if let Some(exclusion) = Tenant::of(state, &record.user.namespace).exclusion(node) {
+                return Err(MoveError::target(node, TargetProblem::Excluded(exclusion)));
             }
         }
         Ok(())

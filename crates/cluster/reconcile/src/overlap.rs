@@ -103,9 +103,9 @@ pub(crate) fn fits_instead(
     let state = builder.view.state;
     let spec = &*builder.effective_spec(pending);
     let node = outgoing.node.and_then(|id| state.node(id));
-    let Some(node) = node.filter(|node| {
-        node.is_schedulable_for(&spec.placement) && eligible(node, spec, builder.isolation, None).is_ok()
-    }) else {
+    let Some(node) = node
+        .filter(|node| node.is_schedulable_for(&spec.placement) && eligible(node, spec, builder.tenant, None).is_ok())
+    else {
         return false;
     };
     let mut rejections = pending.explanation.iter().flat_map(|why| &why.rejections);

@@ -74,11 +74,12 @@ pub(crate) fn node_placement_status(builder: &PlanBuilder<'_>, replica: &Replica
     }
     if let Some((_, reason)) =
         taint_eviction(builder.view, node, spec, replica).filter(|(due, _)| *due <= builder.view.now)
-        && (replica.slot.index().is_some() || !csi_placement::outlasts_taint(builder.view.state, spec, node))
+        && (replica.slot.index().is_some()
+            || !csi_placement::outlasts_eviction(builder.view.state, spec, builder.tenant, node))
     {
         return PlacementStatus::MustMigrate(reason);
     }
-    match may_stay(node, spec, builder.isolation) {
+    match may_stay(node, spec, builder.tenant) {
         Ok(()) => PlacementStatus::Valid,
         Err(reason) => PlacementStatus::MustMigrate(format!("node {} {reason}", node.name).into()),
     }
@@ -114,7 +115,7 @@ pub(crate) fn device_eviction(builder: &PlanBuilder<'_>, replica: &Replica) -> O
 /// start it.
 fn can_run_elsewhere(builder: &PlanBuilder<'_>, replica: &Replica, spec: &ServiceSpec) -> bool {
     let is_candidate =
-        |node: &Node| node.is_schedulable_for(&spec.placement) && eligible(node, spec, builder.isolation, None).is_ok();
+        |node: &Node| node.is_schedulable_for(&spec.placement) && eligible(node, spec, builder.tenant, None).is_ok();
     replica.slot.index().is_some() && builder.recovers_replicas() && builder.view.state.nodes().any(is_candidate)
 }
 

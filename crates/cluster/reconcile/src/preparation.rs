@@ -118,5 +118,6 @@ fn prepare(builder: &mut PlanBuilder<'_>, replica: &Replica, revision: u32) {
 fn is_current(builder: &PlanBuilder<'_>, stored: &Preparation, revision: u32) -> bool {
     let placement = &builder.spec_of(revision).placement;
     let node = builder.view.state.node(stored.node);
-    stored.revision == revision && (stored.is_fallback || node.is_some_and(|node| node.is_schedulable_for(placement)))
+    let is_usable = node.is_some_and(|node| node.is_schedulable_for(placement) && builder.tenant.may_use(node));
+    stored.revision == revision && (stored.is_fallback || is_usable)
 }

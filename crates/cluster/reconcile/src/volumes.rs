@@ -28,7 +28,7 @@ use gantry_model::object::{Availability, Node, NodeStatus, Replica, Service, Slo
 use gantry_model::spec::{DataKind, LocalKind, Mode, ServiceSpec, VOLUME_SLOT, VolumeRule};
 use gantry_model::volume_copy::CopyKind;
 use gantry_model::{ByteSize, Hint, MilliCpu, NodeId, Remedy, ServiceId, hint};
-use gantry_scheduler::{VolumeDemand, eligible, may_stay, meets_constraints};
+use gantry_scheduler::{Tenant, VolumeDemand, eligible, may_stay, meets_constraints};
 use gantry_state::{State, VolumeClaim};
 
 use crate::{copies, csi_placement, joins, released};
@@ -126,15 +126,15 @@ impl<'a> Group<'a> {
         members.chain(self.global.iter().map(|service| &*service.spec))
     }
 
-    /// What the service's namespace has been given, if it is isolated. Only an administrator can add members of another one.
-    fn isolation(&self) -> Option<&'a gantry_model::resource::Isolation> {
-        self.state.isolation(&self.own().service.namespace)
+    /// The service's namespace. Only an administrator can add members of another one.
+    fn tenant(&self) -> Tenant<'a> {
+        Tenant::of(self.state, &self.own().service.namespace)
     }
 
     /// Whether the node meets the constraints of all services.
     fn allows(&self, node: &Node) -> bool {
         self.specs()
-            .all(|spec| meets_constraints(node, spec, self.isolation()).is_ok())
+            .all(|spec| meets_constraints(node, spec, self.tenant()).is_ok())
     }
 
     /// The node that has the data: the recorded one, or else the one that reports the most recently used volume of that name, such as
@@ -166,7 +166,7 @@ impl<'a> Group<'a> {
         let mut is_any_excluded = false;
         for node in self.state.nodes() {
             let mut others = self.specs().skip(1);
-            if others.all(|spec| eligible(node, spec, self.isolation(), None).is_ok()) {
+            if others.all(|spec| eligible(node, spec, self.tenant(), None).is_ok()) {
                 allowed.push(node.id);
             } else {
                 is_any_excluded = true;
@@ -227,7 +227,7 @@ fn stays_on_volume(state: &State, node: &Node, replica: &Replica, claim: &Volume
         && state.claims_of(replica).iter().any(|used| used.key == claim.key)
         && state
             .effective_spec(replica)
-            .is_some_and(|spec| may_stay(node, &spec, state.isolation(&replica.namespace)).is_ok())
+            .is_some_and(|spec| may_stay(node, &spec, Tenant::of(state, &replica.namespace)).is_ok())
 }
 
 /// Whether a volume name means the same data for this service as for others. Otherwise it uses whatever its node has.
@@ -614,7 +614,7 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Hint)
             ),
         )),
         Availability::Active | Availability::Pause => {
-            let reason = may_stay(node, spec, state.isolation(&replica.namespace)).err()?;
+            let reason = may_stay(node, spec, Tenant::of(state, &replica.namespace)).err()?;
             Some((
                 format!("stays on node {name}, which {reason}: pinned by {what}"),
                 remedy.into(),

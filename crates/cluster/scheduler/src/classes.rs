@@ -11,8 +11,10 @@ use gantry_model::spec::{Placement, ServiceSpec, TaintEffect, WEIGHT_MAX};
 use std::collections::HashMap;
 
 use crate::NodeIx;
-use crate::constraint::{holds, is_given, missing_device, static_failure, untolerated};
+use crate::constraint::{missing_device, static_failure, untolerated};
+use crate::matching::holds;
 use crate::nodes::Nodes;
+use crate::tenant::Tenant;
 
 /// Maximum number of cached classes. A class for 10,000 nodes takes 1 to 21 KB.
 const CLASSES_MAX: usize = 4096;
@@ -32,7 +34,7 @@ pub(crate) struct ClassKey<'a> {
     pub(crate) revision: (ServiceId, u32),
     pub(crate) spec: &'a ServiceSpec,
     pub(crate) platform: Option<&'a str>,
-    pub(crate) isolation: Option<&'a Isolation>,
+    pub(crate) tenant: Tenant<'a>,
 }
 
 /// Eligibility and affinity of each node for one equivalence class.
@@ -41,6 +43,7 @@ pub(crate) struct Class {
     placement: Placement,
     devices: Vec<String>,
     platform: Option<String>,
+    namespace: Option<String>,
     isolation: Option<Isolation>,
     /// Bitset of eligible nodes.
     eligible: Vec<u64>,
@@ -74,10 +77,7 @@ impl Classes {
 
     fn find(&mut self, key: ClassKey<'_>) -> usize {
         let ClassKey {
-            spec,
-            platform,
-            isolation,
-            ..
+            spec, platform, tenant, ..
         } = key;
         if self.classes.len() >= CLASSES_MAX {
             *self = Self::default();
@@ -85,7 +85,7 @@ impl Classes {
         let placement = &spec.placement;
         let devices = spec.named_devices().map(str::to_string).collect();
         let content = format!(
-            "{:?} {:?} {:?} {:?} {} {devices:?} {platform:?} {isolation:?}",
+            "{:?} {:?} {:?} {:?} {} {devices:?} {platform:?} {tenant:?}",
             placement.constraints,
             placement.alternatives,
             placement.tolerations,
@@ -106,7 +106,8 @@ impl Classes {
             },
             devices,
             platform: platform.map(str::to_string),
-            isolation: isolation.cloned(),
+            namespace: tenant.namespace.map(str::to_string),
+            isolation: tenant.isolation.cloned(),
             eligible: Vec::new(),
             affinity_scores: Vec::new(),
             seen: None,
@@ -120,10 +121,7 @@ impl Classes {
 impl Class {
     fn is_for(&self, key: ClassKey<'_>) -> bool {
         let ClassKey {
-            spec,
-            platform,
-            isolation,
-            ..
+            spec, platform, tenant, ..
         } = key;
         let placement = &spec.placement;
         self.placement.constraints == placement.constraints
@@ -133,7 +131,14 @@ impl Class {
             && self.placement.ignores_cordon == placement.ignores_cordon
             && self.devices.iter().map(String::as_str).eq(spec.named_devices())
             && self.platform.as_deref() == platform
-            && self.isolation.as_ref() == isolation
+            && self.tenant() == tenant
+    }
+
+    fn tenant(&self) -> Tenant<'_> {
+        Tenant {
+            namespace: self.namespace.as_deref(),
+            isolation: self.isolation.as_ref(),
+        }
     }
 
     fn catch_up(&mut self, nodes: &Nodes) {
@@ -181,7 +186,7 @@ impl Class {
     fn admits(&self, record: &Node) -> bool {
         let platform = self.platform.as_deref();
         record.is_schedulable_for(&self.placement)
-            && is_given(record, self.isolation.as_ref())
+            && self.tenant().may_use(record)
             && static_failure(record, &self.placement, platform, TaintEffect::NoSchedule).is_none()
             && missing_device(record, self.devices.iter().map(String::as_str)).is_none()
     }

@@ -190,6 +190,9 @@ fn explain_pinned(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> Expl
         FilterFailure::DiskUnwritable | FilterFailure::NetworkUnavailable => {
             hint!("run {} for the cause", Remedy::ExplainNode(name.clone()))
         }
+        FilterFailure::Static(StaticFilterFailure::Excluded(_)) => {
+            hint!("ask a cluster admin to let the namespace use {name}, or to run `gantry volume move`")
+        }
         _ => hint!("free up resources on {name}, relax the service's placement rules, or use `gantry volume move`"),
     };
     let summary = format!("waiting for node {name}{reason}: pinned by {what}");
@@ -221,7 +224,7 @@ fn most_helpful<'g, 'a>(groups: &'g [FailureGroup<'a>]) -> Option<&'g FailureGro
     let is_meant = |group: &&FailureGroup<'_>| {
         !matches!(
             group.closest.0,
-            FilterFailure::Static(StaticFilterFailure::Constraint(_) | StaticFilterFailure::NotGiven)
+            FilterFailure::Static(StaticFilterFailure::Constraint(_) | StaticFilterFailure::Excluded(_))
         )
     };
     groups.iter().find(is_meant).or(groups.first())
@@ -420,7 +423,7 @@ fn has_verb(filter_failure: &FilterFailure) -> bool {
             | FilterFailure::NetworkUnavailable
             | FilterFailure::DiskUnwritable
             | FilterFailure::Static(
-                StaticFilterFailure::NotGiven
+                StaticFilterFailure::Excluded(_)
                     | StaticFilterFailure::Constraint(_)
                     | StaticFilterFailure::Taint(_)
                     | StaticFilterFailure::Device(_)
@@ -474,9 +477,13 @@ fn group_hint(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> Hint {
                 Remedy::ActivateNode(name.clone())
             )
         }
-        FilterFailure::Static(StaticFilterFailure::NotGiven) => {
-            let namespace = &ctx.request.namespace;
-            hint!("ask a cluster admin to run `gantry namespace update {namespace} --add-node {name}`")
+        FilterFailure::Static(StaticFilterFailure::Excluded(exclusion)) => {
+            // Namespaces that are not isolated can share one explanation.
+            let namespace = match ctx.isolation {
+                Some(_) => ctx.request.namespace.as_str(),
+                None => "NAMESPACE",
+            };
+            exclusion.remedy(namespace, &name).into()
         }
         FilterFailure::MemoryPressure => hint!("free memory on {name}, or add a node"),
         FilterFailure::PidPressure => hint!("stop processes on {name}, or add a node"),

@@ -9,7 +9,7 @@ use gantry_model::{ByteSize, MilliCpu};
 
 use crate::NodeIx;
 use crate::affinity_term::TermKind;
-use crate::constraint::{StaticFilterFailure, missing_device, not_given, static_failure};
+use crate::constraint::{StaticFilterFailure, excluded, missing_device, static_failure};
 use crate::context::SchedulingContext;
 use crate::node_usage::NodeUsage;
 use crate::nodes::Nodes;
@@ -70,7 +70,7 @@ impl FilterFailure {
             Self::PidPressure => Filter::PidPressure,
             Self::NetworkUnavailable => Filter::NetworkUnavailable,
             Self::DiskUnwritable => Filter::DiskUnwritable,
-            Self::Static(StaticFilterFailure::NotGiven) => Filter::Isolation,
+            Self::Static(StaticFilterFailure::Excluded(_)) => Filter::Isolation,
             Self::Static(StaticFilterFailure::Constraint(_)) => Filter::Constraint,
             Self::Static(StaticFilterFailure::Taint(_)) => Filter::Taint,
             Self::Static(StaticFilterFailure::Platform) => Filter::Platform,
@@ -124,7 +124,9 @@ impl SchedulingContext<'_> {
         let is_position_independent =
             self.is_plain && other.is_plain && placement.preferences.is_empty() && placement.max_replicas_per_node == 0;
         is_position_independent
-            && self.isolation == other.isolation
+            && self.tenant() == other.tenant()
+            // The hint for an isolated namespace has its name.
+            && (self.isolation.is_none() || self.request.namespace == other.request.namespace)
             && *placement == other.request.spec.placement
             && self.request.spec.named_devices().eq(other.request.spec.named_devices())
             && self.reservation.needs_same_as(&other.reservation)
@@ -165,7 +167,7 @@ impl SchedulingContext<'_> {
     pub(crate) fn filter_static(&self, used: &NodeUsage) -> Option<FilterFailure> {
         let node = used.node.as_ref()?;
         let spec = &self.request.spec;
-        not_given(node, self.isolation.as_deref())
+        excluded(node, self.tenant())
             .or_else(|| static_failure(node, &spec.placement, self.platform.as_deref(), TaintEffect::NoSchedule))
             .or_else(|| missing_device(node, spec.named_devices()))
             .map(FilterFailure::Static)

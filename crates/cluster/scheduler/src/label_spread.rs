@@ -5,16 +5,18 @@ use gantry_model::spec::{LabelSpread, Placement, ServiceAffinityRule, TaintEffec
 
 use crate::affinity_term::{AffinityTerm, TermKind};
 use crate::cache::SchedulerCache;
-use crate::constraint::{attribute, broken_constraint, untolerated};
+use crate::constraint::{broken_constraint, untolerated};
 use crate::label_affinity::{parse_selector, selects};
+use crate::matching::attribute;
 use crate::request::Request;
+use crate::tenant::Tenant;
 
 /// What each replica counts for that a domain has more than another, if the spread is only preferred. Affinities range up to 100.
 const PREFERENCE: ServiceAffinityRule = ServiceAffinityRule::Weight(-50);
 
 impl SchedulerCache {
-    /// Evaluates a spread rule of a request.
-    pub(crate) fn spread_term(&mut self, request: &Request, spread: &LabelSpread) -> AffinityTerm {
+    /// Evaluates a spread rule of a request. A node that its tenant may not use is in no domain, which would stay empty and block the others.
+    pub(crate) fn spread_term(&mut self, request: &Request, tenant: Tenant<'_>, spread: &LabelSpread) -> AffinityTerm {
         let selected = self.selected(&request.namespace, &parse_selector(&spread.selector), PREFERENCE);
         let mut by_node = vec![0; self.nodes.len()];
         for ((_, node), count) in &selected {
@@ -27,7 +29,7 @@ impl SchedulerCache {
             if used
                 .node
                 .as_ref()
-                .is_some_and(|node| is_counted(node, placement, spread))
+                .is_some_and(|node| tenant.may_use(node) && is_counted(node, placement, spread))
             {
                 *by_domain[topology.leaf(number) as usize].get_or_insert(0) += by_node[number as usize];
             }

@@ -29,6 +29,7 @@ mod image;
 mod label_affinity;
 mod label_spread;
 mod load;
+mod matching;
 mod movable;
 mod moves;
 mod node_usage;
@@ -42,6 +43,7 @@ mod queue;
 mod rebalance;
 mod request;
 mod reservation;
+mod tenant;
 mod topology;
 mod vacancy;
 mod verbs;
@@ -49,11 +51,12 @@ mod volumes;
 mod what_if;
 
 pub use cache::SchedulerCache;
-pub use constraint::{Ineligible, attribute, eligible, is_given, may_stay, meets_constraints, satisfies_any};
+pub use constraint::{Ineligible, eligible, may_stay, meets_constraints, satisfies_any};
 pub use context::score::{FAILURE_WINDOW, FAILURES_MAX};
 pub use devices::has_devices_for;
 pub use explain::{NodeVerdict, explain_removed_directory};
 pub use gang::GangRoom;
+pub use matching::attribute;
 pub use movable::{
     Immovable, POD_SHM_VOLUME, check_movable, check_service_movable, has_image_volume, is_stable, rebalance_policy,
 };
@@ -67,6 +70,7 @@ pub use place::{Binding, Decision, ExplanationCache, PlacementReason, ScoringRul
 pub use preempt::Preemption;
 pub use rebalance::RebalanceTarget;
 pub use request::{AttachLimit, CsiDemand, Request, VolumeDemand};
+pub use tenant::{Exclusion, Tenant};
 pub use what_if::{Headroom, NodeRemovalImpact};
 
 /// The index of a node within one cache.

@@ -32,6 +32,8 @@ pub(crate) struct Nodes {
     log: Vec<NodeIx>,
     /// How many entries of the log have been dropped.
     log_start: u64,
+    /// The number of nodes that are reserved for each namespace, if any are.
+    reserved: BTreeMap<String, usize>,
 }
 
 /// An idle node. The lowest is brought into use first.
@@ -213,9 +215,32 @@ impl Nodes {
     /// Sets or clears a node's record.
     pub(crate) fn set_record(&mut self, id: NodeId, node: Option<Node>) {
         let number = self.ensure(id);
+        self.count_reservations(number, node.as_ref());
         self.edit(number, |used| used.set_record(node));
         self.log(number);
         self.remove_if_empty(number);
+    }
+
+    /// Counts the reservations of a node's new record instead of those of its current one.
+    fn count_reservations(&mut self, number: NodeIx, new: Option<&Node>) {
+        let used = self.used.get(number as usize).and_then(Option::as_ref);
+        let old = used.and_then(|used| used.node.as_ref());
+        for namespace in old.into_iter().flat_map(Node::reserved_for) {
+            match self.reserved.get_mut(namespace) {
+                Some(count) if *count > 1 => *count -= 1,
+                Some(_) | None => {
+                    self.reserved.remove(namespace);
+                }
+            }
+        }
+        for namespace in new.into_iter().flat_map(Node::reserved_for) {
+            *self.reserved.entry(namespace.to_string()).or_default() += 1;
+        }
+    }
+
+    /// Whether any node is reserved for the namespace.
+    pub(crate) fn is_any_reserved_for(&self, namespace: &str) -> bool {
+        self.reserved.contains_key(namespace)
     }
 
     /// Updates a node's usage.

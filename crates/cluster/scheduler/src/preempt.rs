@@ -257,9 +257,9 @@ impl SchedulerCache {
                     .as_deref()
                     .and_then(|digest| state.image(digest));
                 let platform = image.map(|image| image.platform.as_str());
-                let isolation = state.isolation(&self.service_info.get(&service)?.namespace);
+                let tenant = crate::Tenant::of(state, &self.service_info.get(&service)?.namespace);
                 let nodes = state.nodes().filter(|node| {
-                    node.is_schedulable_for(&spec.placement) && crate::eligible(node, spec, isolation, platform).is_ok()
+                    node.is_schedulable_for(&spec.placement) && crate::eligible(node, spec, tenant, platform).is_ok()
                 });
                 nodes.map(|node| Slot::Node(node.id)).collect()
             }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use gantry_model::spec::ConstraintKey;
 
 use crate::NodeIx;
-use crate::constraint::attribute;
+use crate::matching::attribute;
 use crate::nodes::Nodes;
 
 /// Maximum number of cached topologies. Each takes a few bytes per node.

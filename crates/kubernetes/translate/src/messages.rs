@@ -34,7 +34,7 @@ pub(crate) fn explanation(why: &Explanation, spec: &ServiceSpec) -> String {
             let hint = match filter {
                 Some(Filter::Availability) => format!("run `kubectl uncordon {node}`"),
                 Some(Filter::Isolation) => {
-                    format!("ask a cluster admin to give {node} to the namespace, or to move the volume")
+                    format!("ask a cluster admin to let the namespace use {node}, or to move the volume")
                 }
                 Some(Filter::Ready) => format!("start node {node} again"),
                 Some(Filter::DiskUnwritable | Filter::NetworkUnavailable) => {
@@ -57,7 +57,7 @@ fn rejection(rejection: &NodeRejection) -> String {
     let NodeRejection { count, reason, .. } = rejection;
     let text = match rejection.filter {
         Filter::Availability => "node(s) were unschedulable",
-        Filter::Isolation => "node(s) were not given to the isolated namespace",
+        Filter::Isolation => return format!("{count} node(s) were closed to the namespace ({reason})"),
         Filter::Constraint => "node(s) didn't match Pod's node affinity/selector",
         Filter::ServiceAffinity => "node(s) didn't match pod affinity/anti-affinity rules",
         Filter::Spread => "node(s) didn't match pod topology spread constraints",

@@ -63,7 +63,8 @@ fn add_findings(check: &mut Check, isolated: &IsolationDiagnosis) {
             "shares a kernel and a disk with the replicas of {}",
             list(&isolated.neighbors)
         );
-        let remedy = "if its users may be hostile, give it nodes on which nothing else runs";
+        let remedy =
+            "if its users may be hostile, reserve its nodes with `gantry node update NODE --reserve-add NAMESPACE`";
         check.add(Status::Ok, &object, reason, remedy);
     }
 }

@@ -149,7 +149,7 @@ fn assert_kubectl_explains_missing_nodes(cluster: &Kubernetes, namespace: &str) 
         &["pod", "-n", namespace, "early"],
         |pod| {
             let conditions = pod["status"]["conditions"].to_string();
-            conditions.contains("2 node(s) were not given to the isolated namespace")
+            conditions.contains("2 node(s) were closed to the namespace (has not been given")
                 && conditions.contains("--add-node")
         },
     );
@@ -600,7 +600,7 @@ fn runs_slow_step(cluster: &Cluster, node: &str) -> bool {
 }
 
 /// Starts a build, and returns its client once its step runs.
-fn start_slow_build(user: &User<'_>, node: &str) -> Child {
+pub(super) fn start_slow_build(user: &User<'_>, node: &str) -> Child {
     let cluster = user.cluster;
     let path = cluster
         .lab

@@ -87,7 +87,10 @@ impl Run {
             let sampled = sample(nodes, is_suspect, usize::try_from(now.0).unwrap_or_default());
             (
                 total,
-                sampled.into_iter().map(node_target).collect::<Vec<MemberTarget>>(),
+                sampled
+                    .into_iter()
+                    .map(|node| node_target(&state, node))
+                    .collect::<Vec<MemberTarget>>(),
             )
         };
         let mut asked = Vec::new();

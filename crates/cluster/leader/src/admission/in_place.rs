@@ -7,6 +7,7 @@ use gantry_model::resource::image_namespace;
 use gantry_model::spec::{Container, Placement, Resize, Resources, ServiceSpec, SharedVolume};
 use gantry_model::{ApiError, ByteSize, Bytes64, DurationMs, ImageReference, MilliCpu, Name, NodeId, Timestamp};
 use gantry_reconcile::limit_ranges;
+use gantry_scheduler::Tenant;
 use gantry_state::{Key, State, Transaction};
 
 use super::{Decision, images, replicas, unchanged};
@@ -33,11 +34,16 @@ pub struct Request {
 /// Changes a replica in place.
 ///
 /// # Errors
-/// Fails if the result is not a valid spec, is too large or violates a LimitRange.
+/// Fails if the result is not a valid spec, is too large or violates a LimitRange, and for new containers, images or sizes on a node that
+/// the namespace has lost.
 pub fn change(state: &State, now: Timestamp, replica: &Replica, request: Request) -> Result<Decision, ApiError> {
     let revision = state.revision_without_changes(replica);
     let revision = revision.ok_or_else(|| ApiError::not_found(replica.object(), "not found"))?;
     let spec: &ServiceSpec = &revision.spec;
+    let needs_node = !(request.added.is_empty() && request.images.is_empty() && request.sizes.is_empty());
+    if let Some(node) = replica.node.filter(|_| needs_node).and_then(|id| state.node(id)) {
+        Tenant::of(state, &replica.namespace).require(node)?;
+    }
     let mut changes = TemplateChanges::clone(&replica.metadata().changes);
     changes.source = request.source;
     if !request.sizes.is_empty() {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_model::event::EventKind;
 use gantry_model::object::{Preparation, PreparationState, Replica};
 use gantry_model::{NodeId, ObjectRef, ReplicaId};
-use gantry_scheduler::{Preemption, Request, SchedulerCache};
+use gantry_scheduler::{Preemption, Request, SchedulerCache, Tenant};
 use gantry_state::{Change, NewEvent, Object, Op, State, Transaction};
 
 /// Stores where the successors are expected to run. A slot for which the transaction places one of `unscheduled` needs no prediction.
@@ -35,10 +35,15 @@ pub(super) fn predict(
                 .is_some_and(|node| node.is_schedulable_for(&request.spec.placement))
         });
         if let Some(node) = predicted.or_else(|| state.replica(request.replica)?.node) {
-            let preparation = Preparation {
+            let mut preparation = Preparation {
                 is_fallback: predicted.is_none(),
                 ..preparation_on(node, request)
             };
+            // A replica can be left on a node that its namespace has lost, but brings no further images there.
+            let tenant = Tenant::of(state, &request.namespace);
+            if state.node(node).is_some_and(|node| !tenant.may_use(node)) {
+                preparation.images.clear();
+            }
             store(state, request.replica, preparation, transaction);
         }
     }

@@ -152,7 +152,7 @@ impl Work {
                     .extend(gantry_reconcile::dependencies(state, gone).map(|dependency| dependency.id));
             }
             if frees_resources(change) {
-                // Global services leave a drained node last, and drivers a tainted one.
+                // Global services leave a drained node last, and drivers a tainted or reserved one.
                 if is_on_evicting_node(state, change) {
                     self.dirty.extend(self.per_node.iter().copied());
                 }
@@ -621,7 +621,9 @@ fn is_on_evicting_node(state: &State, change: &Change) -> bool {
         return false;
     };
     let node = replica.node.and_then(|id| state.node(id));
-    node.is_some_and(|node| node.availability == Availability::Drain || !node.metadata.tainted_at.is_empty())
+    node.is_some_and(|node| {
+        node.availability == Availability::Drain || !node.metadata.tainted_at.is_empty() || node.is_reserved()
+    })
 }
 
 /// Whether a replica released its resources.

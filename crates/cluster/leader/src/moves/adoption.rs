@@ -31,7 +31,7 @@ use gantry_model::volume_move::{AdoptedCopy, MovePhase, Origin, VolumeMove};
 use gantry_model::{DurationMs, MoveId, NodeId, ObjectRef, Timestamp};
 use gantry_reconcile::copies::{self, Located, Verdict};
 use gantry_reconcile::moves::MoveGroup;
-use gantry_scheduler::meets_constraints;
+use gantry_scheduler::{Tenant, meets_constraints};
 use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
 
 use super::{reclaim_policy, writes};
@@ -268,7 +268,8 @@ pub(crate) fn exclusion(state: &State, record: &VolumeRecord, node: &Node) -> Op
     for service in services {
         // A global service, or one that ignores volumes, does not follow the data.
         let follows_data = service.spec.mode.slots().is_some() && service.spec.placement.volumes != VolumeRule::Ignore;
-        if follows_data && let Err(reason) = meets_constraints(node, &service.spec, state.isolation(&service.namespace))
+        if follows_data
+            && let Err(reason) = meets_constraints(node, &service.spec, Tenant::of(state, &service.namespace))
         {
             return Some(format!(
                 "node {} cannot run {}: it {reason}",

@@ -7,7 +7,7 @@
 //! `shop_data` on node alpha has a standby copy on beta, which may be promoted automatically if it is at most 5 minutes old.
 //!
 //! - Beta is drained while alpha is up. If gamma can take a copy, [`maintain`] gives up beta's, and [`start`] begins a new one.
-//!   Otherwise beta keeps it.
+//!   Otherwise beta keeps it, unless beta has been reserved for other namespaces.
 //! - Alpha goes down 1 minute after the last copy. The promotion begins, provided that alpha stops the users when its lease expires.
 //!   The age counts until alpha went down, and not until now: no write has been lost since.
 //! - Alpha goes down 10 minutes after the last copy. The record shows why it is not promoted, and the copy is kept for an operator,
@@ -169,6 +169,7 @@ fn check_needed<'a>(state: &'a State, now: Timestamp, record: &VolumeMove) -> Re
     if group.keys != record.keys {
         return Err(DiscardReason::GroupChanged);
     }
+    group.check_tenants(state, target)?;
     // A copy on a poor target is better than none.
     if let Some(reason) = reason_to_change_target(state, now, record, &group, target)
         && group.choose_standby(state, Some(target.id)).is_ok()

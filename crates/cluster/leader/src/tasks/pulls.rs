@@ -170,20 +170,20 @@ impl Pull {
     /// # Errors
     /// Fails if no node is ready or, for a pull with credentials, none that the placement constraints allow.
     pub fn node<'a>(&self, state: &'a State, service: &Service) -> Result<&'a Node, ApiError> {
-        let isolation = state.isolation(&service.namespace);
+        let tenant = gantry_scheduler::Tenant::of(state, &service.namespace);
         let rank = |node: &Node| {
-            let is_eligible = gantry_scheduler::eligible(node, &service.spec, isolation, None).is_ok();
+            let is_eligible = gantry_scheduler::eligible(node, &service.spec, tenant, None).is_ok();
             (node.has_disk_pressure(), !is_eligible, !node.is_schedulable())
         };
         let ready = state.nodes().filter(|node| node.status == NodeStatus::Ready);
         let mut ranked: Vec<_> = ready.map(|node| (rank(node), node)).collect();
-        ranked.retain(|(_, node)| gantry_scheduler::is_given(node, isolation));
-        if ranked.is_empty() && isolation.is_some() {
-            let error = ApiError::unavailable(service.object(), "its isolated namespace has no ready node");
-            return Err(error.hint("ask a cluster admin to give it one with `gantry namespace update --add-node`"));
+        let is_any_ready = !ranked.is_empty();
+        ranked.retain(|(_, node)| tenant.may_use(node));
+        if ranked.is_empty() && is_any_ready {
+            return Err(tenant.no_ready_node("to pull on"));
         }
         if self.auth.is_some() && !ranked.is_empty() {
-            ranked.retain(|(_, node)| gantry_scheduler::meets_constraints(node, &service.spec, isolation).is_ok());
+            ranked.retain(|(_, node)| gantry_scheduler::meets_constraints(node, &service.spec, tenant).is_ok());
             if ranked.is_empty() {
                 let reason =
                     "no ready node satisfies the placement constraints, and registry credentials are sent to no other";

@@ -11,7 +11,7 @@ use gantry_model::csi::{CsiAttachment, CsiBackupSource, CsiPhase, CsiVolume};
 use gantry_model::object::{Node, VolumeRecord};
 use gantry_model::spec::LocalKind;
 use gantry_model::{Name, NodeId, Timestamp};
-use gantry_scheduler::{eligible, satisfies_any};
+use gantry_scheduler::{Tenant, eligible, satisfies_any};
 use gantry_state::{Key, Object, Op, State, Transaction, VolumeClaim};
 
 use crate::writes::unchanged;
@@ -159,7 +159,7 @@ fn suits_users(state: &State, record: &VolumeRecord, node: &Node) -> bool {
         .is_some_and(|claim| satisfies_any(node, &claim.nodes))
         && users
             .iter()
-            .any(|user| eligible(node, &user.spec, state.isolation(&user.namespace), None).is_ok())
+            .any(|user| eligible(node, &user.spec, Tenant::of(state, &user.namespace), None).is_ok())
 }
 
 /// Whether the volume is on its way to or from a node, so that a scheduled backup waits.

@@ -39,7 +39,12 @@ fn violation(step: &Step<'_>, replica: &Replica, id: NodeId) -> Option<String> {
     else {
         return Some("it is unschedulable".to_string());
     };
-    if let Err(reason) = gantry_scheduler::eligible(node, spec, state.isolation(&replica.namespace), None) {
+    if let Err(reason) = gantry_scheduler::eligible(
+        node,
+        spec,
+        gantry_scheduler::Tenant::of(state, &replica.namespace),
+        None,
+    ) {
         return Some(format!("it {reason}"));
     }
     // Replicas of other revisions in the same decision are subject to their own limits.

@@ -243,7 +243,7 @@ fn location_conflict_of_slot(group: &Group<'_>, slot: Slot) -> Option<Conflict> 
             other.describe()
         ),
         None => {
-            let exclusion = meets_constraints(first.node, group.own().spec, group.isolation()).err()?;
+            let exclusion = meets_constraints(first.node, group.own().spec, group.tenant()).err()?;
             format!("is pinned by {}, which {exclusion}", first.describe())
         }
     };
@@ -334,5 +334,5 @@ fn excludes_nodes_of(group: &Group<'_>, own_nodes: &[&Node], others: &[&ServiceS
 fn suits_all(group: &Group<'_>, node: &Node, specs: &[&ServiceSpec]) -> bool {
     specs
         .iter()
-        .all(|spec| meets_constraints(node, spec, group.isolation()).is_ok())
+        .all(|spec| meets_constraints(node, spec, group.tenant()).is_ok())
 }

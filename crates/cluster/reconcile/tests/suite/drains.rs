@@ -399,3 +399,21 @@ fn a_drain_does_not_mention_the_host_path_of_a_deleted_service() {
     world.rounds(8);
     assert_eq!(volumes_to_drain(&world.state, nodes[0]).count(), 0);
 }
+
+#[test]
+fn replica_leaves_a_reserved_node_without_downtime_if_another_node_can_run_it() {
+    for (nodes, leaves) in [(2, true), (1, false)] {
+        let (mut world, _) = World::with_nodes(nodes);
+        let id = world.apply_spec("web", replicated(1));
+        world.rounds(6);
+        let node = world.endpoints(id)[0].node.expect("it is placed");
+        world.edit_node(node, |node| {
+            node.labels.insert("gantry.reserved-for/bank".into(), "true".into());
+        });
+        for _ in 0..15 {
+            world.rounds(1);
+            assert!(!world.endpoints(id).is_empty(), "{:#?}", world.describe());
+        }
+        assert_eq!(world.endpoints(id)[0].node != Some(node), leaves);
+    }
+}

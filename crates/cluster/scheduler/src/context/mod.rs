@@ -17,6 +17,7 @@ use crate::nodes::IdleNode;
 use crate::packing::{Backlog, Demand};
 use crate::request::Request;
 use crate::reservation::Reservation;
+use crate::tenant::Tenant;
 use crate::topology::{ROOT, Topology};
 use crate::vacancy::Vacancy;
 use crate::{NodeIx, SchedulerCache};
@@ -29,6 +30,8 @@ pub(crate) struct SchedulingContext<'a> {
     pub(crate) platform: Option<String>,
     /// That of the request's namespace.
     pub(crate) isolation: Option<Arc<gantry_model::resource::Isolation>>,
+    /// Whether any node is reserved for the request's namespace.
+    has_reserved_nodes: bool,
     pub(crate) scale: ScoringParams,
     /// Nodes where the service keeps failing, in order.
     pub(crate) failing: Vec<NodeIx>,
@@ -85,6 +88,14 @@ impl SchedulingContext<'_> {
             revision: (self.request.service, self.request.revision),
             spec: &self.request.spec,
             platform: self.platform.as_deref(),
+            tenant: self.tenant(),
+        }
+    }
+
+    /// Returns the request's tenant. It has a name only if a node is reserved for it, so that other namespaces share their classes.
+    pub(crate) fn tenant(&self) -> Tenant<'_> {
+        Tenant {
+            namespace: self.has_reserved_nodes.then_some(self.request.namespace.as_str()),
             isolation: self.isolation.as_deref(),
         }
     }
@@ -157,6 +168,7 @@ impl SchedulerCache {
         let mut ctx = SchedulingContext {
             request,
             isolation: self.isolated.get(request.namespace.as_str()).cloned(),
+            has_reserved_nodes: self.nodes.is_any_reserved_for(request.namespace.as_str()),
             platform: image.map(|image| image.platform.clone()),
             scale: ScoringParams::new(spec.placement.strategy.unwrap_or(self.strategy), replicas, &reservation),
             devices: self.device_demand.scorer_for(&reservation),
@@ -182,7 +194,8 @@ impl SchedulerCache {
             .extend(self.held_nodes_term(request, &ctx.reservation));
         // These come last, because preemption can satisfy them if no other term fails.
         for spread in &spec.placement.label_spread {
-            ctx.affinity_terms.push(self.spread_term(request, spread));
+            let term = self.spread_term(request, ctx.tenant(), spread);
+            ctx.affinity_terms.push(term);
         }
         ctx.is_plain = ctx.failing.is_empty()
             && ctx.avoid.is_empty()

@@ -12,5 +12,6 @@ mod properties;
 mod rebalance;
 mod scores;
 mod support;
+mod tenants;
 mod usage;
 mod what_if;

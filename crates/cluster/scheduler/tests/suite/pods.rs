@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use gantry_model::object::Node;
 use gantry_model::spec::ServiceSpec;
-use gantry_scheduler::{Decision, Request, may_stay};
+use gantry_scheduler::{Decision, Request, Tenant, may_stay};
 use gantry_sim::kubernetes::api;
 use proptest::prelude::{Strategy, TestCaseError, prop_assert};
 use proptest::sample::select;
@@ -123,7 +123,7 @@ pub fn check(nodes: &[Node], requests: &[Request], decisions: &[Decision]) -> Re
         );
         let mut relabeled = pod.node.clone();
         relabeled.labels.remove("zone");
-        prop_assert!(may_stay(&relabeled, &pod.request.spec, None).is_ok());
+        prop_assert!(may_stay(&relabeled, &pod.request.spec, Tenant::SHARED).is_ok());
     }
     Ok(())
 }

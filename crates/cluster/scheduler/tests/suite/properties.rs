@@ -9,7 +9,7 @@ use gantry_model::spec::{
     ServiceSpec, Strategy, Toleration,
 };
 use gantry_model::{ByteSize, MilliCpu, NodeId};
-use gantry_scheduler::{Backlog, Decision, Request, SchedulerCache, eligible};
+use gantry_scheduler::{Backlog, Decision, Request, SchedulerCache, Tenant, eligible};
 use gantry_state::State;
 use proptest::prelude::{Just, ProptestConfig, TestCaseError, prop_assert, prop_assert_eq, prop_oneof, proptest};
 use proptest::strategy::Strategy as _;
@@ -252,7 +252,8 @@ fn check_skew(nodes: &[Node], requests: &[Request], decisions: &[Decision]) -> R
         let Some(most) = first.and_then(Preference::max_skew) else {
             continue;
         };
-        let usable = |node: &&Node| node.is_schedulable() && eligible(node, &request.spec, None, None).is_ok();
+        let usable =
+            |node: &&Node| node.is_schedulable() && eligible(node, &request.spec, Tenant::SHARED, None).is_ok();
         let mut zones: BTreeMap<&str, u32> = BTreeMap::new();
         for node in nodes.iter().filter(usable) {
             let is_here = |(other, decision): &(&Request, &Decision)| {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::Bound;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -416,6 +417,23 @@ impl Node {
             .get(LABEL_TRUSTED_FOR_IMAGES)
             .is_some_and(|value| value == "true")
     }
+
+    /// Iterates over the namespaces that the node is reserved for. There are none if it is open to all.
+    pub fn reserved_for(&self) -> impl Iterator<Item = &str> {
+        reserved_for(&self.labels)
+    }
+
+    /// Returns whether the node is reserved for any namespace.
+    #[must_use]
+    pub fn is_reserved(&self) -> bool {
+        self.reserved_for().next().is_some()
+    }
+}
+
+/// Iterates over the namespaces that the labels of a node reserve it for.
+pub fn reserved_for(labels: &BTreeMap<String, String>) -> impl Iterator<Item = &str> {
+    let from_prefix = labels.range::<str, _>((Bound::Included(LABEL_RESERVED_FOR), Bound::Unbounded));
+    from_prefix.map_while(|(key, _)| key.strip_prefix(LABEL_RESERVED_FOR))
 }
 
 impl NodeFacts {
@@ -457,6 +475,9 @@ pub const LABEL_TAINT: &str = "gantry.taint.";
 pub const LABEL_CAPACITY: &str = "gantry.capacity.";
 /// Labels with this prefix reserve resources for the system: `cpu`, `memory`, or a generic resource.
 pub const LABEL_RESERVED: &str = "gantry.reserved.";
+/// Labels with this prefix reserve the node for the namespace that follows it. Each namespace has a label of its own, because a label
+/// value of Kubernetes cannot hold a list.
+pub const LABEL_RESERVED_FOR: &str = "gantry.reserved-for/";
 /// Labels with this prefix set an overcommit ratio such as `1.5`, which may also be below 1.
 pub const LABEL_OVERCOMMIT: &str = "gantry.overcommit.";
 
@@ -479,6 +500,8 @@ pub struct NodeLabelError {
 pub fn check_label(key: &str, value: &str) -> Result<(), NodeLabelError> {
     let valid = if key.starts_with(LABEL_TAINT) {
         taint(key, value).is_some()
+    } else if let Some(namespace) = key.strip_prefix(LABEL_RESERVED_FOR) {
+        crate::Name::new(namespace).is_ok() && value == "true"
     } else if let Some(kind) = key.strip_prefix(LABEL_RESERVED) {
         match kind {
             "cpu" => value.parse::<MilliCpu>().is_ok(),
@@ -499,6 +522,8 @@ pub fn check_label(key: &str, value: &str) -> Result<(), NodeLabelError> {
     }
     let hint = if key.starts_with(LABEL_TAINT) {
         "expected VALUE:EFFECT with prefer_no_schedule, no_schedule or no_execute"
+    } else if key.starts_with(LABEL_RESERVED_FOR) {
+        "expected the name of a namespace after the slash, and the value true"
     } else if key.starts_with(LABEL_CAPACITY) {
         "expected an amount, such as 3, of a resource other than cpu and memory"
     } else if key.starts_with(LABEL_OVERCOMMIT) {
@@ -561,6 +586,10 @@ mod tests {
             ("gantry.reserved.disk", "10g", true),
             ("gantry.reserved.gpu", "1", true),
             ("gantry.reserved.gpu", "1.5", false),
+            ("gantry.reserved-for/bank", "true", true),
+            ("gantry.reserved-for/bank", "false", false),
+            ("gantry.reserved-for/bank,shop", "true", false),
+            ("gantry.reserved-for/", "true", false),
             ("gantry.overcommit.cpu", "1.5", true),
             ("gantry.overcommit.cpu", "101", false),
             ("gantry.capacity.example.com/dongle", "4", true),

@@ -454,6 +454,16 @@ fn the_former_files_expire_only_after_a_complete_restore() {
 
 #[test]
 fn a_taint_evicts_the_driver_after_its_volumes_are_unstaged() {
+    assert_driver_leaves_last("spec: {taints: [{key: repair, effect: NoExecute}]}");
+}
+
+#[test]
+fn a_reservation_evicts_the_driver_after_its_volumes_are_unstaged() {
+    assert_driver_leaves_last("metadata: {labels: {gantry.reserved-for/bank: 'true'}}");
+}
+
+#[track_caller]
+fn assert_driver_leaves_last(node_patch: &str) {
     let mut cluster = with_driver_on(&["n1"]);
     let pod = json!({
         "containers": [{"name": "main", "volumeMounts": [{"name": "pods", "mountPath": "/pods"}]}],
@@ -469,7 +479,7 @@ fn a_taint_evicts_the_driver_after_its_volumes_are_unstaged() {
     register(&mut cluster, "n2", None);
     let count = |cluster: &Cluster| nodes(cluster).iter().filter(|node| *node == "n1").count();
     assert_eq!(count(&cluster), 3);
-    cluster.apply("Node/n1", "spec: {taints: [{key: repair, effect: NoExecute}]}");
+    cluster.apply("Node/n1", node_patch);
     cluster.wait(10);
     assert_eq!(count(&cluster), 1);
     release(&mut cluster, "n1");

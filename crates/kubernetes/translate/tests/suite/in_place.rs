@@ -6,7 +6,7 @@ use gantry_model::DurationMs;
 use gantry_model::object::EphemeralContainer;
 use serde_json::json;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, assert_refused};
 
 #[test]
 fn an_ephemeral_container_shares_the_limits_and_mounts_volumes_that_no_other_does() {
@@ -141,4 +141,19 @@ fn the_events_of_a_pod_name_its_changed_image() {
     let events = cluster.events("Normal");
     let pulled = events.iter().find(|event| event.starts_with("Pod/db-0 Pulled"));
     assert!(pulled.is_some_and(|event| event.contains("app:v2")), "{events:?}");
+}
+
+#[test]
+fn a_reserved_node_gets_no_named_pod_and_no_further_container_of_another_namespace() {
+    let mut cluster = Cluster::new();
+    cluster.apply("PersistentVolumeClaim/data", "{}");
+    cluster.apply("Pod/pinned", "spec: {volumes: [{name: data, persistentVolumeClaim: {claimName: data}}], containers: [{name: main, volumeMounts: [{name: data, mountPath: /data}]}]}");
+    cluster.apply("Node/n1", "metadata: {labels: {gantry.reserved-for/bank: 'true'}}");
+    cluster.apply("Pod/named", "spec: {nodeName: n1, tolerations: [{operator: Exists}]}");
+    cluster.wait(10);
+    let node_of = |name| replica_named(cluster.state(), "default", name).expect("it exists").node;
+    assert!(node_of("pinned").is_some() && node_of("named").is_none());
+    let patch = "spec: {ephemeralContainers: [{name: debug, image: 'app:v1'}]}";
+    let added = cluster.try_patch("Pod/pinned", "ephemeralcontainers", patch);
+    assert_refused(added, 403, "reserved for other namespaces");
 }

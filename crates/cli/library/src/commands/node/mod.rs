@@ -10,8 +10,10 @@ use clap::{Args, Subcommand};
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::Client;
 use gantry_env::{Env, System};
-use gantry_model::object::{Availability, IngressNodes, LABEL_INGRESS, Node, NodeCondition, NodeStatus};
-use gantry_model::{ApiError, Timestamp};
+use gantry_model::object::{
+    Availability, IngressNodes, LABEL_INGRESS, LABEL_RESERVED_FOR, Node, NodeCondition, NodeStatus,
+};
+use gantry_model::{ApiError, Name, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::change_server_request::Action;
 use gantry_proto::api::{ChangeServerRequest, RemoveNodeRequest, UpdateNodeRequest};
@@ -37,7 +39,7 @@ pub enum Command {
     Machines,
     /// Display detailed information on one or more nodes
     Inspect(NodeArgs),
-    /// Update the labels or availability of a node
+    /// Update the labels, reservation or availability of a node
     Update(UpdateArgs),
     /// Mark nodes unschedulable and move their replicas and volumes away
     Drain(DrainArgs),
@@ -82,6 +84,12 @@ pub struct UpdateArgs {
     /// Remove a node label
     #[arg(long, value_name = "KEY", value_parser = key)]
     label_rm: Vec<String>,
+    /// Reserve the node for a namespace; those that it is not reserved for must leave
+    #[arg(long, value_name = "NAMESPACE", value_delimiter = ',')]
+    reserve_add: Vec<Name>,
+    /// End the reservation for a namespace; without any, the node is open to all
+    #[arg(long, value_name = "NAMESPACE", value_delimiter = ',')]
+    reserve_rm: Vec<Name>,
     /// Availability of the node
     #[arg(long, value_name = "active|pause|drain", value_parser = availability())]
     availability: Option<Availability>,
@@ -132,17 +140,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
         Command::Ls => list(global, &client).await,
         Command::Machines => machines::run(global, &client).await,
         Command::Inspect(args) => inspect(global, &client, &args).await,
-        Command::Update(args) => {
-            let labels = [args.label_add, args.label_rm].concat();
-            update(
-                &client,
-                UpdateNodeRequest {
-                    labels,
-                    ..request(&args.node, args.availability)
-                },
-            )
-            .await
-        }
+        Command::Update(args) => edit(&client, args).await,
         Command::Drain(args) => {
             warn_of_last_ingress_node(&client, &args.nodes.nodes).await;
             for note in plan::drain_notes(&client, &args.nodes.nodes, args.keep_volumes).await? {
@@ -192,7 +190,7 @@ fn table(nodes: Vec<Node>, now: Timestamp) -> Table {
             node.id.to_string(),
             node.name.clone(),
             format!("{} {}{conditions}", node.status, age::since(now, node.status_since)),
-            node.availability.to_string(),
+            format!("{}{}", node.availability, reservation(&node)),
             node.address.clone(),
             node.facts.cpu.to_string(),
             node.facts.memory.to_string(),
@@ -207,6 +205,14 @@ fn table(nodes: Vec<Node>, now: Timestamp) -> Table {
         table.add_docker(serde_json::json!({ "Hostname": node.name }));
     }
     table
+}
+
+/// Returns the namespaces that a node is reserved for after a comma, or nothing.
+fn reservation(node: &Node) -> String {
+    match node.is_reserved() {
+        true => format!(", reserved for {}", Vec::from_iter(node.reserved_for()).join(",")),
+        false => String::new(),
+    }
 }
 
 /// Returns the conditions for the status column, each after a comma. `explain` has their causes, and the conflicts of single ports.
@@ -245,6 +251,34 @@ fn request(node: &str, availability: Option<Availability>) -> UpdateNodeRequest 
     }
 }
 
+/// Runs `gantry node update`.
+async fn edit(client: &Client, args: UpdateArgs) -> Outcome {
+    // A misspelled name would leave the node to a namespace that was meant to lose it.
+    if !args.reserve_rm.is_empty() {
+        let node = client.node(&args.node).await?;
+        let is_unknown = |name: &&Name| node.reserved_for().all(|namespace| namespace != name.as_str());
+        if let Some(namespace) = args.reserve_rm.iter().find(is_unknown) {
+            let error = ApiError::not_found(
+                format!("node {}", node.name),
+                format!("is not reserved for {namespace}"),
+            );
+            return Err(error.hint("run `gantry node ls` to list the reservations").into());
+        }
+    }
+    let mut labels = [args.label_add, args.label_rm].concat();
+    labels.extend(
+        args.reserve_add
+            .iter()
+            .map(|name| format!("{LABEL_RESERVED_FOR}{name}=true")),
+    );
+    labels.extend(args.reserve_rm.iter().map(|name| format!("{LABEL_RESERVED_FOR}{name}")));
+    let request = UpdateNodeRequest {
+        labels,
+        ..request(&args.node, args.availability)
+    };
+    update(client, request).await
+}
+
 async fn update(client: &Client, request: UpdateNodeRequest) -> Outcome {
     // Retrying a label change could overwrite a concurrent update.
     let repeat = if request.labels.is_empty() {
@@ -261,6 +295,9 @@ async fn update(client: &Client, request: UpdateNodeRequest) -> Outcome {
         Availability::Drain => "is draining",
     };
     output::emit(&format!("node {} {result}\n", node.name))?;
+    if request.labels.iter().any(|label| label.starts_with(LABEL_RESERVED_FOR)) {
+        output::note(&reservation_note(&node));
+    }
     if request.availability.is_some() && node.availability == Availability::Active && node.status == NodeStatus::Down {
         output::warn(&format!(
             "node {} is down, and gets no replicas until its agent reconnects; see `gantry doctor`",
@@ -268,6 +305,17 @@ async fn update(client: &Client, request: UpdateNodeRequest) -> Outcome {
         ));
     }
     Ok(())
+}
+
+fn reservation_note(node: &Node) -> String {
+    let name = &node.name;
+    if !node.is_reserved() {
+        return format!("note: node {name} is open to all namespaces");
+    }
+    let namespaces = Vec::from_iter(node.reserved_for()).join(", ");
+    format!(
+        "note: node {name} is reserved for {namespaces}; `gantry explain {name}` shows what others still have there"
+    )
 }
 
 async fn set_availability(client: &Client, args: &NodeArgs, availability: Availability) -> Outcome {

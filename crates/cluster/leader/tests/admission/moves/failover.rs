@@ -337,3 +337,28 @@ fn a_check_that_began_before_a_backup_failed_does_not_hide_its_obstacle() {
     world.commit(&repeated.expect("the repeated check counts"));
     assert_eq!(obstacle(&world), None);
 }
+
+#[test]
+fn a_standby_copy_leaves_a_reserved_node_unless_it_may_be_the_last() {
+    for is_home_lost in [false, true] {
+        let mut world = with_standby(1, None);
+        let home = if is_home_lost {
+            lose_home(&mut world)
+        } else {
+            world.home()
+        };
+        for other in (0..NODES).filter(|other| *other != home) {
+            let mut node = world
+                .state()
+                .node(world.machines[other].id)
+                .expect("registered")
+                .clone();
+            node.labels.insert("gantry.reserved-for/bank".into(), "true".into());
+            world.write(vec![Op::put(node)]);
+        }
+        for _ in 0..30 {
+            world.round();
+        }
+        assert_eq!(has_copy(&world), is_home_lost);
+    }
+}

@@ -61,8 +61,13 @@ impl Checker {
         let withdrawn = |slot: &Slot| match slot {
             Slot::Node(node) => state.node(*node).is_none_or(|node| {
                 !node.is_schedulable()
-                    || gantry_scheduler::eligible(node, &service.spec, state.isolation(&service.namespace), None)
-                        .is_err()
+                    || gantry_scheduler::eligible(
+                        node,
+                        &service.spec,
+                        gantry_scheduler::Tenant::of(state, &service.namespace),
+                        None,
+                    )
+                    .is_err()
             }),
             Slot::Index(_) => false,
         };

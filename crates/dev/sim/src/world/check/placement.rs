@@ -1,13 +1,14 @@
 //! Placements are valid at the time they are committed.
 
 use gantry_model::NodeId;
-use gantry_model::object::Replica;
+use gantry_model::object::{LABEL_RESERVED_FOR, Node, Replica};
+use gantry_scheduler::Tenant;
 
 use super::{Checker, RACE_MS};
 use crate::kubernetes::Workload;
 
 impl Checker {
-    /// Checks that the node is not overcommitted, no port is allocated twice, and the constraints hold.
+    /// Checks that the node is not overcommitted, no port is allocated twice, and the constraints and reservations hold.
     pub(super) fn check_placement(&mut self, now: u64, replica: &Replica, node: NodeId) {
         let mut found: Vec<String> = self
             .state
@@ -21,10 +22,20 @@ impl Checker {
         if let (Some(record), Some(spec)) = (self.state.node(node), spec)
             && now > changed + RACE_MS
             && let Err(reason) =
-                gantry_scheduler::eligible(record, &spec, self.state.isolation(&replica.namespace), None)
+                gantry_scheduler::eligible(record, &spec, Tenant::of(&self.state, &replica.namespace), None)
         {
             found.push(format!(
                 "{} was placed on ineligible node {}: {reason}",
+                replica.object(),
+                record.name
+            ));
+        }
+        if let Some(record) = self.state.node(node)
+            && now > changed + RACE_MS
+            && is_reserved_for_others(record, replica)
+        {
+            found.push(format!(
+                "{} was placed on reserved node {}",
                 replica.object(),
                 record.name
             ));
@@ -47,7 +58,7 @@ impl Checker {
                     return None;
                 }
                 let reason =
-                    gantry_scheduler::eligible(node, &spec, self.state.isolation(&replica.namespace), None).err()?;
+                    gantry_scheduler::eligible(node, &spec, Tenant::of(&self.state, &replica.namespace), None).err()?;
                 Some(format!(
                     "{} remains on ineligible node {}: {reason}",
                     replica.object(),
@@ -55,4 +66,10 @@ impl Checker {
                 ))
             })
     }
+}
+
+/// Reads the labels itself, so that a fault in the scheduler's rule does not hide from the check.
+fn is_reserved_for_others(node: &Node, replica: &Replica) -> bool {
+    let own = format!("{LABEL_RESERVED_FOR}{}", replica.namespace);
+    node.labels.keys().any(|key| key.starts_with(LABEL_RESERVED_FOR)) && !node.labels.contains_key(&own)
 }

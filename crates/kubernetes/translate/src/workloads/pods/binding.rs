@@ -80,7 +80,13 @@ pub(crate) fn bind_first_consumer(write: &mut Write<'_>, claim: &Value) -> Resul
 fn may_select(state: &State, node: &Node, replica: &Replica, spec: &ServiceSpec) -> bool {
     (replica.slot.index().is_some() || replica.slot == Slot::Node(node.id))
         && node.is_schedulable_for(&spec.placement)
-        && gantry_scheduler::eligible(node, spec, state.isolation(&replica.namespace), None).is_ok()
+        && gantry_scheduler::eligible(
+            node,
+            spec,
+            gantry_scheduler::Tenant::of(state, &replica.namespace),
+            None,
+        )
+        .is_ok()
 }
 
 /// Shows the node that a pod is bound to before it is placed, and for another scheduler the node that a DaemonSet's pod is for.

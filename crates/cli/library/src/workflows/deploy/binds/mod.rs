@@ -15,6 +15,7 @@ use gantry_auth::{resource, verb};
 use gantry_client::Client;
 use gantry_compose::{Diagnostic, Severity};
 use gantry_model::object::{ImageRecord, NodeStatus};
+use gantry_model::resource::NAMESPACE_IMAGE_PREFIX;
 use gantry_model::spec::{
     Application, Constraint, ContainerSpec, Delivery, Mount, MountKind, ProjectMount, ServiceSpec, VolumeSpec,
 };
@@ -147,6 +148,8 @@ impl Binds {
         for (_, archive) in self.archives.iter().filter(|(digest, _)| !retained.contains(*digest)) {
             let start = ImportImageStart {
                 format: Format::Archive.into(),
+                // It sets no tag, but specifies whose nodes may store the files.
+                reference: format!("{NAMESPACE_IMAGE_PREFIX}{namespace}/files"),
                 untagged: true,
                 ..ImportImageStart::default()
             };

@@ -3,6 +3,7 @@
 
 mod gangs;
 mod moves;
+mod reservations;
 mod sleep;
 
 use std::collections::BTreeMap;
@@ -153,6 +154,13 @@ pub enum ScriptAction {
         /// `prefer_no_schedule`, `no_schedule` or `no_execute`.
         effect: Option<String>,
     },
+    /// Replaces the namespaces that a node is reserved for.
+    Reserve {
+        /// The node index.
+        node: usize,
+        /// Empty to end the reservation.
+        namespaces: Vec<String>,
+    },
     /// Writes a node's register, a label that nothing else uses.
     Write {
         /// The node index.
@@ -205,6 +213,7 @@ impl ScriptAction {
             Self::Availability { .. }
             | Self::Label { .. }
             | Self::Taint { .. }
+            | Self::Reserve { .. }
             | Self::Write { .. }
             | Self::Read { .. }
             | Self::Consolidate { .. }
@@ -350,6 +359,7 @@ impl Script {
         add_policies(&mut steps, seed);
         add_volumes_and_cron(&mut steps, seed);
         add_affinities(&mut steps, seed);
+        reservations::add(&mut steps, seed);
         add_frontends(&mut steps, seed);
         add_relabeling(&mut steps, seed);
         add_pod_rules(&mut steps, seed);

@@ -8,8 +8,8 @@ use gantry_leader::admission::{self, DeleteScope, RolloutAction, ServiceEdit};
 use gantry_leader::{NodeInfo, register};
 use gantry_linearizable::Call;
 use gantry_model::object::{
-    Availability, ConsolidationRun, IdentityRecord, MapDiff, Node as NodeRecord, NodeFacts, NodeStatus, Replica, Role,
-    Service,
+    Availability, ConsolidationRun, IdentityRecord, LABEL_RESERVED_FOR, MapDiff, Node as NodeRecord, NodeFacts,
+    NodeStatus, Replica, Role, Service,
 };
 use gantry_model::resource::{LabelSelector, Resource};
 use gantry_model::spec::{Application, Rebalance, ServiceSpec};
@@ -310,6 +310,14 @@ impl World {
                         .labels
                         .extend(effect.clone().map(|effect| (specs::TAINT.to_string(), effect)));
                 }),
+                ScriptAction::Reserve { node, namespaces } => edit_node(view, now, self.nodes[*node].id, |edited| {
+                    edited.labels.retain(|key, _| !key.starts_with(LABEL_RESERVED_FOR));
+                    for namespace in namespaces {
+                        edited
+                            .labels
+                            .insert(format!("{LABEL_RESERVED_FOR}{namespace}"), "true".to_string());
+                    }
+                }),
                 ScriptAction::Write { node, value } => edit_node(view, now, self.nodes[*node].id, |edited| {
                     edited.labels.insert("register".to_string(), value.to_string());
                 }),
@@ -496,6 +504,7 @@ fn client_transaction(action: &ScriptAction, view: &State, env: &Seeded) -> Resu
         ScriptAction::Availability { .. }
         | ScriptAction::Label { .. }
         | ScriptAction::Taint { .. }
+        | ScriptAction::Reserve { .. }
         | ScriptAction::Write { .. }
         | ScriptAction::RemoveNode { .. } => {
             return Ok(Transaction::default());

@@ -69,12 +69,26 @@ impl World {
         }
     }
 
+    fn end_reservations(&mut self) {
+        let state = &self.check.state;
+        let is_reserved = |node: &&Node| state.node(node.id).is_some_and(|record| record.is_reserved());
+        let reserved: Vec<usize> = self.nodes.iter().filter(is_reserved).map(|node| node.number).collect();
+        let until = self.now + CONVERGENCE_TIMEOUT_MS / 2;
+        for node in reserved {
+            let namespaces = Vec::new();
+            let request = TaskRequest::Client(ScriptAction::Reserve { node, namespaces });
+            self.begin_task(request, None, until, None);
+        }
+    }
+
     pub(crate) fn heal(&mut self) {
         if !self.healed {
             self.healed = true;
             let faults: Vec<usize> = self.faults.keys().copied().collect();
             faults.into_iter().for_each(|index| self.end_fault(index));
             self.trace.log(self.now, || "all faults healed".to_string());
+            // This precedes the repairs, since the update of a service that is pinned to a reserved node is refused.
+            self.end_reservations();
             return self.schedule(REPAIR_DELAY_MS, Event::Heal);
         }
         self.trace.log(self.now, || "repair phase started".to_string());
@@ -107,6 +121,7 @@ impl World {
         let requests = kubernetes::repairs(state);
         let is_tainted = |node: &&Node| state.node(node.id).is_some_and(|record| !record.taints().is_empty());
         let tainted: Vec<usize> = self.nodes.iter().filter(is_tainted).map(|node| node.number).collect();
+        self.end_reservations();
         for node in tainted {
             self.begin_task(
                 TaskRequest::Client(ScriptAction::Taint { node, effect: None }),

@@ -48,6 +48,13 @@ fn is_drained(replica: &Replica) -> bool {
     replica.desired_reason.to_string().ends_with("is drained")
 }
 
+fn has_lost_its_node(replica: &Replica) -> bool {
+    replica
+        .desired_reason
+        .to_string()
+        .ends_with("is reserved for other namespaces")
+}
+
 impl Checker {
     /// Checks that a container starts only while no other pod with its identity runs on any node of the cluster.
     pub(crate) fn check_identity(&mut self, now: u64, nodes: &[Node], node: usize, item: &ReplicaAssignment) {
@@ -110,7 +117,7 @@ impl Checker {
             {
                 self.check_scale_in(now, after);
             }
-            Some(Workload::Pod) if is_stopped && is_drained(after) => {
+            Some(Workload::Pod) if is_stopped && (is_drained(after) || has_lost_its_node(after)) => {
                 self.pods.moving.insert(after.service);
             }
             Some(Workload::Pod)
@@ -171,7 +178,8 @@ impl Checker {
         }
     }
 
-    /// Nothing replaces a submitted Pod, whatever happens to it or its node. Only `gantry node drain` moves it, or a node that cannot prepare it.
+    /// Nothing replaces a submitted Pod, whatever happens to it or its node. Only `gantry node drain` or a reservation moves it, or a node that
+    /// cannot prepare it.
     fn check_single_replica(&mut self, now: u64, replica: &Replica) {
         let is_first = self.pods.submitted.insert(replica.service);
         if !is_first && !self.pods.moving.remove(&replica.service) {

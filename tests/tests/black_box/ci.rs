@@ -19,7 +19,7 @@ const PIPELINE: &str = "project_path=acme/shop&project_id=4711&ref_path=refs/hea
 const PROJECT: &str = r#"
 services:
   web:
-    image: busybox:1
+    build: { context: ., dockerfile_inline: "FROM busybox:1\nRUN cat /proc/self/uid_map > /built" }
     command: [sh, -c, "echo $COMPOSE_PROJECT_NAME > /data/index.html; exec httpd -f -p 80 -h /data"]
     stop_grace_period: 0s
     ports: ["8080:80"]
@@ -158,6 +158,27 @@ fn until_prints(cluster: &Cluster, line: &str, is_expected: impl Fn(&str) -> boo
     });
 }
 
+/// Checks that neither the build nor the replica of a preview was root on the node, and that the replica has a memory limit.
+fn assert_confined(cluster: &Cluster, preview: &str) {
+    let maps = [
+        "exec",
+        "-n",
+        preview,
+        "web",
+        "--",
+        "cat",
+        "/built",
+        "/proc/self/uid_map",
+    ];
+    let maps = cluster.gantry(&maps).ok();
+    assert!(maps.lines().count() == 2 && !maps.contains("4294967295"), "{maps}");
+    let script = "cat /sys/fs/cgroup/memory.max || cat /sys/fs/cgroup/memory/memory.limit_in_bytes";
+    let limit = cluster
+        .gantry(&["exec", "-n", preview, "web", "--", "sh", "-c", script])
+        .ok();
+    assert_eq!(limit.trim(), (512 << 20).to_string());
+}
+
 #[test]
 fn the_workflows_of_github_deploy_a_push_and_a_preview() {
     let cluster = start(1, 1);
@@ -193,7 +214,13 @@ fn the_workflows_of_github_deploy_a_push_and_a_preview() {
             body
         );
     }
+    assert_confined(&cluster, "shop-pr-42");
     let _ = shell(&cluster, &job, &scripts(&preview)[1]).ok();
+
+    let admin = [format!("GANTRY_CONTEXT={}", cluster.context().display())];
+    let url = shell(&cluster, &admin, "gantry preview up trial --domain example.net").ok();
+    assert_eq!(url.trim(), "http://trial.example.net");
+    assert_confined(&cluster, "trial");
 
     let token = shell(&cluster, &job, "gantry ci token").ok();
     job.push(format!("GANTRY_ACCESS_TOKEN={}", token.trim()));

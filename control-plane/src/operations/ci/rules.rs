@@ -3,7 +3,7 @@
 //! **Invariant:** a rule's sessions and grants end in the transaction that removes it.
 
 use gantry_auth::Authorizer;
-use gantry_kube_translate::previews::template_settings;
+use gantry_kube_translate::previews::check_template;
 use gantry_leader::admission::{Decision, resources, unchanged};
 use gantry_model::ci::{CiRule, USER_PREFIX};
 use gantry_model::resource::{Resource, RoleBindingSpec, Spec, Subject};
@@ -43,7 +43,7 @@ pub async fn add(context: &Context, request: &api::AddCiRuleRequest) -> Result<a
             previews
                 .template
                 .as_ref()
-                .map(|template| template_settings(state, template))
+                .map(|template| check_template(state, template))
                 .transpose()?;
         } else {
             let binding = binding(state, &call, &rule, request)?;

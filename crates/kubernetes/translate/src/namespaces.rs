@@ -42,6 +42,9 @@ pub(crate) const FINALIZER: &str = "kubernetes";
 /// The field of the document that is true once a client has removed [`FINALIZER`].
 const FIELD_FORCED: &str = "spec.forced";
 
+/// The annotation, with the value `none`, of a template whose previews get no default isolation and limits.
+pub(crate) const ANNOTATION_PREVIEW_DEFAULTS: &str = "gantry.io/preview-defaults";
+
 const LABEL_ENFORCE: &str = "pod-security.kubernetes.io/enforce";
 
 /// What the existence of a namespace and of the objects that it is provided with depends on.
@@ -140,6 +143,10 @@ impl Handler for Namespaces {
             } else if new.at("metadata.annotations").get(ANNOTATION_PRIVILEGED_FOR).is_none() {
                 authorize_relaxing(write, resource, name)?;
             }
+        }
+        let opts_out = |namespace: &Value| !namespace.at("metadata.annotations")[ANNOTATION_PREVIEW_DEFAULTS].is_null();
+        if opts_out(new) && !old.is_some_and(opts_out) {
+            authorize_relaxing(write, resource, name)?;
         }
         spec.pod_security = requested;
         rest.remove_at("spec");

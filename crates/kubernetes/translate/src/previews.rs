@@ -9,12 +9,14 @@
 //!
 //! | That name has | Result |
 //! |---|---|
-//! | nothing | The namespace is created, and `ci:pulls` becomes its editor |
+//! | nothing | The namespace is created, isolated and limited, and `ci:pulls` becomes its editor |
 //! | a preview of `pulls` | Its lifetime starts again |
 //! | another preview, settings, a service, a secret, or only a volume or image that was left behind | Refused |
 //!
 //! When the lifetime has passed, [`expire`] deletes the services, moves the volumes to the trash, and starts the ordinary deletion of the
 //! namespace, all in one transaction.
+
+mod confinement;
 
 use std::collections::BTreeMap;
 
@@ -26,16 +28,14 @@ use gantry_leader::admission::{self, DeleteScope, leftovers, policy, resources, 
 use gantry_model::ci::{CiRule, PreviewPolicy, is_preview_name};
 use gantry_model::claim_volumes::claim_of;
 use gantry_model::event::EventKind;
-use gantry_model::resource::{
-    Expiry, Kind, NamespaceSpec, PodSecurityLevel, Quota, Resource, ResourceKey, RoleBindingSpec, RoleRef, Spec,
-    Subject,
-};
-use gantry_model::spec::HostPattern;
+use gantry_model::resource::{Expiry, Kind, Resource, ResourceKey, RoleBindingSpec, RoleRef, Spec, Subject};
 use gantry_model::{ApiError, DurationMs, Name, ObjectKind, ObjectRef, Timestamp};
 use gantry_state::{Key, NewEvent, Op, Precondition, State, Transaction};
 
+use self::confinement::Confinement;
+pub use self::confinement::check_template;
 use crate::csi_volumes::{self, Claim, Removal};
-use crate::{DeleteOptions, ObjectKey, Write, namespaces, native_quota, verbs};
+use crate::{DeleteOptions, ObjectKey, Write, namespaces, verbs};
 
 /// The name of the binding that makes a rule's jobs the editors of its preview.
 const BINDING: &str = "ci-preview";
@@ -69,7 +69,7 @@ pub fn open(
         return Err(ApiError::conflict(object(name), "is being deleted").hint("try again when it is gone"));
     }
     let mut step = Transaction::new(env.now(), Vec::new()).requiring(unchanged(state, Key::Resource(key(name))));
-    let (mut resource, quota) = match stored {
+    let (mut resource, confinement) = match stored {
         Some(stored) => (stored.clone(), None),
         None => {
             check_unused(state, name)?;
@@ -78,9 +78,9 @@ pub fn open(
                 kind: Kind::Namespace,
                 since: state.revision(),
             });
-            let (settings, quota) = initial_settings(state, name, previews)?;
-            let requested = Resource::new(None, name.clone(), Spec::Namespace(settings));
-            (resources::create(state, env, &requested)?.resource, quota)
+            let confinement = Confinement::of(state, previews)?;
+            let admitted = resources::create(state, env, &confinement.namespace(state, name))?;
+            (admitted.resource, Some(confinement))
         }
     };
     let creator = match resource.expiry() {
@@ -98,7 +98,10 @@ pub fn open(
     // The admin who wrote the rule has chosen the quota, which the job may not set.
     let principal = Principal::server("previews");
     let mut write = Write::new(state, env, &principal, &[]);
-    native_quota::write_settings(&mut write, name, step, quota)?;
+    write.add(step).map_err(|status| refusal(name, status))?;
+    if let Some(confinement) = confinement {
+        confinement.add_objects(&mut write, name)?;
+    }
     if let Some(rule) = rule {
         bind_jobs(&mut write, name, rule)?;
     }
@@ -251,49 +254,6 @@ fn check_count(state: &State, name: &Name, rule: Option<&CiRule>) -> Result<(), 
         return Ok(());
     };
     Err(ApiError::exhausted(object(name), limit).hint("delete one with `gantry preview down NAME`"))
-}
-
-/// Returns the restrictions of the rule's template. An isolated preview gets its own hosts, and no port.
-fn initial_settings(
-    state: &State,
-    name: &Name,
-    previews: Option<&PreviewPolicy>,
-) -> Result<(NamespaceSpec, Option<Quota>), ApiError> {
-    let Some(PreviewPolicy {
-        template: Some(template),
-        domain,
-        ..
-    }) = previews
-    else {
-        return Ok((NamespaceSpec::default(), None));
-    };
-    let mut settings = template_settings(state, template)?.clone();
-    settings.expiry = None;
-    if let Some(isolation) = &mut settings.isolation {
-        let host = format!("{name}.{domain}");
-        isolation.hosts = vec![HostPattern::Exact(host.clone()), HostPattern::Suffix(host)];
-        isolation.ports.clear();
-    }
-    Ok((settings, Some(native_quota::read(state, template))))
-}
-
-/// Returns the settings of the template of previews.
-///
-/// # Errors
-/// Fails if it has none, or is privileged, which would make the author of any pull request root on every node.
-pub fn template_settings<'a>(state: &'a State, template: &Name) -> Result<&'a NamespaceSpec, ApiError> {
-    let settings = state.namespace(template);
-    settings
-        .filter(|settings| settings.pod_security != Some(PodSecurityLevel::Privileged))
-        .ok_or_else(|| {
-            ApiError::invalid(
-                object(template),
-                "cannot be the template of previews: it has no settings, or is privileged",
-            )
-            .hint(format!(
-                "an admin can run `gantry namespace update {template} --pod-security baseline`"
-            ))
-        })
 }
 
 fn bind_jobs(write: &mut Write<'_>, name: &Name, rule: &CiRule) -> Result<(), ApiError> {

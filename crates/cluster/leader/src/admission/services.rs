@@ -10,8 +10,8 @@ use gantry_model::object::{
     Rollout, RolloutKind, RolloutState, Service, ServiceStatus,
 };
 use gantry_model::phase::{Desired, Phase};
-use gantry_model::resource::OwnerReference;
-use gantry_model::spec::{Mode, ServiceSpec};
+use gantry_model::resource::{OwnerReference, ResourceRange, Setting};
+use gantry_model::spec::{Container, Mode, ServiceSpec};
 use gantry_model::{
     ApiError, BoxedOrDefault, ChangeDetail, ErrorCode, Name, ObjectRef, QualifiedName, ServiceId, plural,
 };
@@ -29,7 +29,9 @@ pub(super) fn put_service(
     mut spec: ServiceSpec,
 ) -> Result<(), ApiError> {
     for range in limit_ranges(builder.state, namespace) {
-        spec.template.all_mut().for_each(|container| range.fill(container));
+        spec.template
+            .all_mut()
+            .for_each(|container| fill_defaults(&range, container));
     }
     let original = builder
         .state
@@ -44,6 +46,16 @@ pub(super) fn put_service(
     spec.restart_generation = (stored + u64::from(is_next)).min(u32::MAX.into());
     keep_scaled(existing, &mut spec);
     update_service(builder, existing, spec, UpdateCause::Apply)
+}
+
+/// Gives a container the defaults of a LimitRange. A default limit rises to the container's own reservation, which it must not be below.
+fn fill_defaults(range: &ResourceRange, container: &mut Container) {
+    let reserved = Setting::Request.of(container, &range.resource);
+    let raised = ResourceRange {
+        default_limit: range.default_limit.map(|limit| limit.max(reserved)),
+        ..range.clone()
+    };
+    raised.fill(container);
 }
 
 /// Creates or updates the service that `owner` defines. A template that a retained revision has returns to that revision.

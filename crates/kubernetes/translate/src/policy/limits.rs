@@ -47,7 +47,8 @@ fn resource_ranges(item: &Value) -> Vec<ResourceRange> {
             max: of("max"),
             ratio_permille_max: ratio.and_then(|ratio| u64::try_from(ratio.milli()).ok()),
             default_limit: of("default"),
-            default_request: of("defaultRequest"),
+            // With any default request, a Compose service reserves its own limit.
+            default_request: of("defaultRequest").filter(|request| *request > 0),
             resource: resource.clone(),
         }
     };

@@ -7,7 +7,7 @@ use gantry_model::ci::{CiRule, UsedTokens};
 use gantry_model::object::Recovery;
 use gantry_model::resource::{Kind, Quota, Resource, ResourceKey};
 use gantry_model::spec::{ServiceSpec, VolumeSpec};
-use gantry_model::{ApiError, DurationMs, Name, Timestamp};
+use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu, Name, Timestamp};
 use gantry_state::Object;
 use serde_json::{from_value, json};
 
@@ -40,10 +40,31 @@ fn stored(cluster: &Cluster, namespace: &str) -> Resource {
     found.expect("the namespace is stored").clone()
 }
 
-/// Stores the rule `pulls`, and opens its preview `pr-1`.
+/// Returns the rule `pulls` with a template, which must exist.
+fn rule_with_template(template: &str) -> CiRule {
+    let mut rule = rule("pulls");
+    rule.previews.as_mut().expect("it allows previews").template = Some(name(template));
+    rule
+}
+
+/// Stores the rule `pulls`, and opens its preview `pr-1` without isolation and limits.
 pub(crate) fn add_preview(cluster: &mut Cluster) {
-    cluster.store([Object::from(rule("pulls"))]);
-    open(cluster, "pr-1", &rule("pulls")).expect("the name is unused");
+    cluster.apply(
+        "Namespace/plain",
+        "metadata: {annotations: {gantry.io/preview-defaults: none}}",
+    );
+    let rule = rule_with_template("plain");
+    cluster.store([Object::from(rule.clone())]);
+    open(cluster, "pr-1", &rule).expect("the name is unused");
+}
+
+fn given_nodes(cluster: &Cluster, namespace: &str) -> Vec<String> {
+    let state = cluster.state();
+    let isolation = state.isolation(&name(namespace)).expect("it is isolated");
+    let given = state
+        .nodes()
+        .filter(|node| gantry_scheduler::is_given(node, Some(isolation)));
+    given.map(|node| node.name.clone()).collect()
 }
 
 fn ingress_for(host: &str) -> String {
@@ -127,11 +148,16 @@ fn a_rule_limits_the_number_lifetime_and_quota_of_its_previews() {
         ..Quota::default()
     };
     cluster.set_native_quota(quota).unwrap();
-    let mut rule = rule("pulls");
-    rule.previews.as_mut().unwrap().template = Some(name("default"));
+    let rule = rule_with_template("default");
+    let completed = Quota {
+        services: Some(12),
+        cpu: Some(MilliCpu(5000)),
+        memory: Some(ByteSize::mib(3 * 512 + 2048)),
+        ..quota
+    };
     for namespace in ["pr-1", "pr-2", "pr-1"] {
         open(&mut cluster, namespace, &rule).unwrap();
-        assert_eq!(native_quota::read(cluster.state(), &name(namespace)), quota);
+        assert_eq!(native_quota::read(cluster.state(), &name(namespace)), completed);
     }
     assert!(
         open(&mut cluster, "pr-3", &rule)
@@ -189,6 +215,7 @@ fn an_expiry_deletes_the_volumes_of_all_its_deployments_and_no_others() {
 fn a_preview_that_is_not_isolated_gets_only_its_own_hosts() {
     let mut cluster = Cluster::new();
     add_preview(&mut cluster);
+    assert_eq!(native_quota::read(cluster.state(), &name("pr-1")), Quota::default());
     for host in ["pr-1.example.com", "api.pr-1.example.com"] {
         cluster.apply("Ingress/pr-1/site", &ingress_for(host));
     }
@@ -219,4 +246,102 @@ fn a_finalizer_keeps_the_host_of_a_deleted_preview_only_until_that_is_overdue() 
     cluster.submit(&forced);
     assert_eq!(cluster.state().claimants_with_routes().count(), 0);
     assert!(!namespaces::exists(cluster.state(), "pr-1"));
+}
+
+#[test]
+fn a_new_preview_is_isolated_and_stays_off_the_servers_if_it_can() {
+    let mut cluster = Cluster::with_nodes(2);
+    let nodes: Vec<_> = cluster.state().nodes().cloned().collect();
+    for (index, namespace, expected) in [(0, "pr-1", &nodes[1..]), (1, "pr-2", &nodes[..])] {
+        let mut server = nodes[index].clone();
+        server.facts.runs_server = true;
+        cluster.store([Object::from(server)]);
+        open(&mut cluster, namespace, &rule("pulls")).unwrap();
+        let expected: Vec<String> = expected.iter().map(|node| node.name.clone()).collect();
+        assert_eq!(given_nodes(&cluster, namespace), expected);
+    }
+    cluster.apply("Ingress/pr-2/site", &ingress_for("api.pr-2.example.com"));
+    let result = cluster.try_apply("Ingress/pr-2/site", &ingress_for("shop.example.com"));
+    assert_refused(result, 403, "has not been given");
+}
+
+#[test]
+fn the_containers_of_a_preview_get_limits_but_no_reservations() {
+    let mut cluster = Cluster::new();
+    open(&mut cluster, "pr-1", &rule("pulls")).unwrap();
+    let mut spec = ServiceSpec::default();
+    let container = spec.template.first_mut();
+    container.spec.image = "app:v1".to_string();
+    container.resources.cpu_limit = Some(MilliCpu(3000));
+    container.resources.memory_reservation = ByteSize::mib(600);
+    let application = admission::application_of(cluster.state(), &name("pr-1"), &name("large"), &spec);
+    let decision = admission::apply(cluster.state(), cluster.env(), &application, false).unwrap();
+    cluster.commit_natively(decision.transaction).unwrap();
+    deploy(&mut cluster, "pr-1", "plain");
+    cluster.apply("Deployment/pr-1/chart", "{}");
+    for (service, cpu, memory, reserved) in [
+        ("large", 3000, 600, 600),
+        ("plain", 1000, 512, 0),
+        ("chart", 1000, 512, 0),
+    ] {
+        let stored = cluster.state().service_named(&name("pr-1"), &name(service)).unwrap();
+        let resources = &stored.spec.template.containers[0].resources;
+        assert_eq!(resources.cpu_limit, Some(MilliCpu(cpu)), "{service}");
+        assert_eq!(resources.memory_limit, Some(ByteSize::mib(memory)), "{service}");
+        assert_eq!(resources.cpu_reservation, MilliCpu(0), "{service}");
+        assert_eq!(resources.memory_reservation, ByteSize::mib(reserved), "{service}");
+    }
+}
+
+#[test]
+fn a_new_preview_gets_the_labels_limits_and_network_policies_of_its_template() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Namespace/template", "metadata: {labels: {tier: untrusted}}");
+    let objects = [
+        ("LimitRange", "spec: {limits: [{type: Container, max: {memory: 64Mi}}]}"),
+        ("ResourceQuota", "spec: {hard: {secrets: '3'}}"),
+        ("NetworkPolicy", "spec: {podSelector: {}, policyTypes: [Egress]}"),
+    ];
+    for (kind, yaml) in objects {
+        cluster.apply(&format!("{kind}/template/own"), yaml);
+    }
+    open(&mut cluster, "pr-1", &rule_with_template("template")).unwrap();
+    let labels = namespaces::labels(cluster.state(), "pr-1");
+    assert_eq!(
+        [&labels["tier"], &labels["kubernetes.io/metadata.name"]],
+        ["untrusted", "pr-1"]
+    );
+    for (kind, _) in objects {
+        let original = cluster.get(&format!("{kind}/template/own"));
+        assert_eq!(cluster.get(&format!("{kind}/pr-1/own"))["spec"], original["spec"]);
+    }
+    let defaults = cluster.get("LimitRange/pr-1/gantry-preview");
+    assert_eq!(defaults["spec"]["limits"][0]["default"], json!({"cpu": "1"}));
+}
+
+#[test]
+fn a_renewal_confines_no_existing_preview_and_a_misspelled_opt_out_is_refused() {
+    let mut cluster = Cluster::new();
+    add_preview(&mut cluster);
+    open(&mut cluster, "pr-1", &rule("pulls")).unwrap();
+    assert_eq!(cluster.state().isolation(&name("pr-1")), None);
+    cluster.apply(
+        "Namespace/plain",
+        "metadata: {annotations: {gantry.io/preview-defaults: all}}",
+    );
+    let error = open(&mut cluster, "pr-2", &rule_with_template("plain")).unwrap_err();
+    assert!(error.reason.contains("expected 'none'"), "{error}");
+}
+
+#[test]
+fn a_role_within_the_template_cannot_turn_the_defaults_off() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Namespace/template", "{}");
+    cluster.principal = gantry_auth::Principal::anonymous();
+    cluster.apply("Namespace/template", "metadata: {annotations: {note: harmless}}");
+    let annotation = "metadata: {annotations: {gantry.io/preview-defaults: none}}";
+    assert_eq!(
+        cluster.try_apply("Namespace/template", annotation).unwrap_err().code,
+        403
+    );
 }

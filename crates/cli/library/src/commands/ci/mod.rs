@@ -82,7 +82,7 @@ pub struct AddArgs {
     /// Time from a preview's last deployment to its deletion
     #[arg(long, value_name = "DURATION", default_value = "72h", requires = "preview_prefix")]
     preview_ttl: DurationMs,
-    /// Namespace whose quota, Pod Security level and isolation each preview gets
+    /// Namespace whose settings, labels, limits and network policies each preview gets [default: isolated, with default limits]
     #[arg(long, value_name = "NAMESPACE", requires = "preview_prefix")]
     preview_template: Option<Name>,
     /// Maximum number of previews

@@ -5,7 +5,8 @@ mod adapt;
 use clap::{Args, Subcommand};
 use gantry_client::Client;
 use gantry_env::{Env, System};
-use gantry_model::resource::Kind;
+use gantry_model::resource::{Kind, Spec};
+use gantry_model::spec::HostPattern;
 use gantry_model::{ApiError, DurationMs, Name};
 use gantry_proto::api::{ClosePreviewRequest, OpenPreviewRequest};
 use serde_json::json;
@@ -95,6 +96,25 @@ async fn open(global: &Global, args: &CreateArgs) -> Result<String, ApiError> {
     Ok(reply.domain)
 }
 
+/// Gives an isolated preview its hosts under a domain. A caller without a CI rule may update the namespace.
+async fn give_hosts(global: &Global, name: &str, domain: &str) -> Result<(), ApiError> {
+    let client = Client::open(global).await?;
+    let Some((stored, _)) = client.get_resource(Kind::Namespace, "", name).await? else {
+        return Err(ApiError::not_found(format!("namespace {name}"), "has expired").hint("use a longer --ttl"));
+    };
+    let own = format!("{name}.{domain}").to_ascii_lowercase();
+    let hosts = [HostPattern::Exact(own.clone()), HostPattern::Suffix(own)];
+    let giving = client.upsert_namespace(&stored, |namespace, _| {
+        if let Spec::Namespace(settings) = &mut namespace.spec
+            && let Some(isolation) = &mut settings.isolation
+        {
+            isolation.hosts.retain(|host| !hosts.contains(host));
+            isolation.hosts.extend(hosts.clone());
+        }
+    });
+    giving.await.map(drop)
+}
+
 /// Prints nothing but the URL to stdout, so that a workflow can pass it on.
 async fn up(global: &Global, args: &UpArgs) -> Outcome {
     let name = args.preview.name.as_str();
@@ -111,6 +131,13 @@ async fn up(global: &Global, args: &UpArgs) -> Outcome {
     }
     let rule_domain = open(global, &args.preview).await?;
     let urls = adapt::move_hosts(&mut manifest.application, args.domain.as_ref().unwrap_or(&rule_domain))?;
+    if let Some(domain) = args
+        .domain
+        .as_ref()
+        .filter(|_| rule_domain.is_empty() && !urls.is_empty())
+    {
+        give_hosts(global, name, domain).await?;
+    }
     // The image of the previous commit has the same name.
     let images = ImageArgs {
         build: !args.images.no_build,

@@ -122,6 +122,8 @@ pub struct Components {
     pub comparisons: Comparisons,
     /// The keys of the issuers of ID tokens.
     pub issuers: Issuers,
+    /// Whether users may sign in with a device code.
+    pub allows_device_flow: bool,
     /// The state of this server's scheduled backups, if it has any.
     pub backup_schedule: ArcSwapOption<BackupScheduleReport>,
     /// The machine pools of this server's configuration.

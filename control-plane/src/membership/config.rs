@@ -50,6 +50,8 @@ pub struct ServerConfig {
     pub force_new_cluster: bool,
     /// The files of the web console.
     pub console: gantry_web::Files,
+    /// Whether users may sign in with a device code.
+    pub allows_device_flow: bool,
     /// A program that starts with [`crate::run_manifest_trial_if_invoked`]. Without one, nothing limits the memory and time that
     /// a submitted manifest takes to parse.
     pub manifest_trial: Option<PathBuf>,

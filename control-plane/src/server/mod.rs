@@ -167,6 +167,7 @@ async fn serve(config: ServerConfig, keys: Keyring, shutdown: &CancellationToken
             signature_turns: Default::default(),
             comparisons: Default::default(),
             issuers: Default::default(),
+            allows_device_flow: config.allows_device_flow,
             backup_schedule: Default::default(),
             machine_pools: config.machine_pools.clone(),
             clock_history: Default::default(),

@@ -75,6 +75,7 @@ impl Server {
             machine_pools: Vec::new(),
             snapshot_entries: None,
             force_new_cluster: false,
+            allows_device_flow: true,
             console: &[],
             manifest_trial: None,
         };

@@ -38,6 +38,7 @@ pub async fn start(
 ) -> Result<StartSignInReply, ApiError> {
     admit(context, request, source)?;
     let provider = select(&context.raft.linearizable().await?, &request.provider)?;
+    check_flow(context, &request.redirect_uri)?;
     let started = match Client::open(context, &provider).await {
         Ok(client) if request.redirect_uri.is_empty() => client.start_on_device().await,
         Ok(client) => client.start_in_browser(&request.redirect_uri),
@@ -56,6 +57,7 @@ pub async fn finish(
 ) -> Result<FinishSignInReply, ApiError> {
     admit(context, request, source)?;
     let provider = select(&context.raft.linearizable().await?, &request.provider)?;
+    check_flow(context, &request.redirect_uri)?;
     let mut audit = AuditRecord {
         user: Principal::anonymous().name,
         method: "gantry.api.v1.SignIn/FinishSignIn".to_string(),
@@ -97,6 +99,20 @@ fn admit(context: &Context, request: &impl Message, source: IpAddr) -> Result<()
         ));
     }
     oidc::throttle(context, source)
+}
+
+/// Refuses the device flow unless this server allows it. Nothing ties a device code to the user who confirms it, so a stranger can have
+/// one confirmed. [`finish`] checks too, because a stranger can get a code for a public client from the provider itself.
+fn check_flow(context: &Context, redirect_uri: &str) -> Result<(), ApiError> {
+    if context.allows_device_flow || !redirect_uri.is_empty() {
+        return Ok(());
+    }
+    Err(
+        ApiError::denied("sign-in", "this server does not allow device codes").hint(
+            "add --no-browser and open its link on this machine, or through `ssh -L 8000:localhost:8000`; \
+         an admin can start every server with --device-flow",
+        ),
+    )
 }
 
 fn names(state: &State) -> Vec<String> {

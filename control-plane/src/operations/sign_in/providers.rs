@@ -180,7 +180,11 @@ async fn check(context: &Context, provider: &mut Provider) -> Result<Vec<String>
     Client::new(context, provider, discovery.clone())?
         .check_registration()
         .await?;
-    Ok(warnings(provider, &discovery.metadata))
+    let mut warnings = warnings(provider, &discovery.metadata);
+    if context.allows_device_flow && discovery.metadata.device_authorization_endpoint.is_none() {
+        warnings.push("the provider has no device flow, so signing in needs a browser on the same machine".to_string());
+    }
+    Ok(warnings)
 }
 
 /// These are no errors, because the lists of a discovery document need not be complete.
@@ -206,9 +210,6 @@ fn warnings(provider: &Provider, metadata: &Metadata) -> Vec<String> {
     }
     if lacks(metadata.code_challenge_methods_supported.as_deref(), "S256") {
         warnings.push("the provider does not list PKCE with S256, and may refuse sign-ins with a browser".to_string());
-    }
-    if metadata.device_authorization_endpoint.is_none() {
-        warnings.push("the provider has no device flow, so signing in needs a browser on the same machine".to_string());
     }
     warnings
 }

@@ -119,6 +119,7 @@ impl Server {
             signature_turns: Default::default(),
             comparisons: Default::default(),
             issuers: Default::default(),
+            allows_device_flow: false,
             backup_schedule: Default::default(),
             machine_pools: Vec::new(),
             clock_history: Default::default(),

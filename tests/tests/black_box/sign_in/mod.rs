@@ -4,6 +4,8 @@ mod faults;
 pub mod office;
 mod refusals;
 
+use gantry_tests::{binary, until};
+
 use self::office::{Office, QUICK_RECHECK, SERVER};
 
 const WHO_AM_I: &str = "gantry auth whoami -o name";
@@ -60,7 +62,7 @@ fn every_client_works_across_rechecks_and_follows_the_next_sign_in() {
 }
 
 #[test]
-fn a_device_code_signs_in_without_a_desktop_and_keeps_the_context_of_kubectl() {
+fn a_device_code_signs_in_only_where_it_is_allowed_and_keeps_the_context_of_kubectl() {
     let secret = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(secret.path(), "secret\n").unwrap();
     let options = format!(
@@ -71,6 +73,21 @@ fn a_device_code_signs_in_without_a_desktop_and_keeps_the_context_of_kubectl() {
         return;
     };
     let alice = office.add_user("alice", "dev");
+    let attempt = format!("timeout 20 gantry auth login {}", alice.invitation());
+    let refusal = alice.run(&attempt).fails_with(1);
+    assert!(
+        refusal.contains("--no-browser") && refusal.contains("--device-flow"),
+        "{refusal}"
+    );
+    office.cluster.process("server", "h1").kill();
+    let binary = binary();
+    let server = [&binary, "server", "--advertise", SERVER, "--device-flow"];
+    let _ = office.cluster.lab.spawn("h1", "allowing.log", &server);
+    until("the server is back", || {
+        let output = office.cluster.gantry(&["sso", "ls"]);
+        if output.code == 0 { Ok(()) } else { Err(output.err) }
+    });
+
     alice.ok("kubectl config set-context other; kubectl config use-context other");
     let login = alice.start_login(&alice.invitation());
     assert_eq!(alice.approve(&login.link), "", "a device code has no redirect");

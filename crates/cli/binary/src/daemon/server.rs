@@ -42,6 +42,9 @@ pub struct ServerArgs {
     /// Pool of machines that a provider program creates and deletes: name=NAME,provider=PATH,max=COUNT,cpu=CORES,memory=BYTES[,KEY=VALUE...]
     #[arg(long, value_name = "SETTINGS")]
     machine_pool: Vec<MachinePool>,
+    /// Let users sign in with a device code; anyone who gets a user to confirm such a code gets that user's session
+    #[arg(long)]
+    device_flow: bool,
     /// After the permanent loss of a majority or of log entries, make this server the only member and revoke the others; acts only once
     #[arg(long)]
     force_new_cluster: bool,
@@ -120,6 +123,7 @@ pub async fn run(args: ServerArgs) -> Outcome {
         machine_pools: distinct(args.machine_pool)?,
         snapshot_entries: args.snapshot_entries,
         force_new_cluster: args.force_new_cluster,
+        allows_device_flow: args.device_flow,
         console: gantry_console_assets::FILES,
         manifest_trial: Some(gantry_upgrade::RUNNING_BINARY.into()),
         unlock_key_file: args.unlock_key_file,

@@ -77,6 +77,7 @@ pub async fn run_with<T>(
         machine_pools: Vec::new(),
         snapshot_entries: None,
         force_new_cluster: false,
+        allows_device_flow: false,
         console: gantry_console_assets::FILES,
         manifest_trial: Some(gantry_upgrade::RUNNING_BINARY.into()),
         versions: gantry_rpc::supported_versions()?,

@@ -44,7 +44,7 @@ pub struct LoginArgs {
     /// Provider to sign in with [default: that of the last sign-in, or the only one]
     #[arg(long, value_name = "NAME")]
     provider: Option<String>,
-    /// Confirm a code in a browser on any device, which is the default without a desktop
+    /// Confirm a code in a browser on any device, which is the default without a desktop; the servers must allow it
     #[arg(long, conflicts_with_all = ["no_browser", "port"])]
     device: bool,
     /// Print the link for a browser on this machine without opening it
@@ -152,7 +152,7 @@ async fn with_browser(client: &Client, target: &Target, args: &LoginArgs) -> Res
             format!("localhost:{port}"),
             format!("failed to listen: {}", error.kind()),
         )
-        .hint("use --device, or another --port that the provider allows as a redirect URI")
+        .hint("use another --port that the provider allows as a redirect URI, or --device if the servers allow it")
     };
     let callback = Callback::bind(port).await.map_err(failed)?;
     let redirect_uri = format!("http://localhost:{port}");

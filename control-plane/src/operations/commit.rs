@@ -6,7 +6,6 @@ use futures::FutureExt;
 use gantry_kube_translate::check_immutable;
 use gantry_leader::admission::{Decision, policy};
 use gantry_leader::image_access;
-use gantry_leader::signatures::new_uses;
 use gantry_model::ApiError;
 use gantry_state::{Op, Outcome, Precondition, PreconditionFailure, State, Transaction};
 use gantry_telemetry::SPAN_TARGET;
@@ -251,7 +250,7 @@ impl Context {
             return Ok(None);
         };
         // The signatures of new images are looked for on a confirmed view.
-        if !new_uses(&state, &decision.transaction).is_empty() {
+        if signatures::needs_review(&state, &decision.transaction) {
             return Ok(None);
         }
         let write = decision.transaction.clone().requiring(Precondition::Term(term));

@@ -2,7 +2,7 @@
 //!
 //! | An image comes from | It passes |
 //! |---|---|
-//! | Any write that gives a service or a replica a digest | [`review`], which every commit calls |
+//! | Any write that gives a service or a replica a digest, or a service files | [`review`], which every commit calls |
 //! | A pull, or a followed tag | Also [`require`], before anything is downloaded |
 //! | A standalone container or a build | [`nodes`], which the agent calls |
 //!
@@ -18,12 +18,12 @@ mod tests;
 
 use futures::future::join_all;
 use gantry_leader::admission::Decision;
-use gantry_leader::signatures::{ImageUse, new_uses, rules, warning_event};
+use gantry_leader::signatures::{FileViolation, ImageUse, new_uses, rules, warning_event};
 use gantry_model::object::{ClusterConfig, SignatureRule};
 use gantry_model::{ApiError, ServiceId};
 use gantry_proto::Convert;
 use gantry_proto::api::{CheckSignaturesReply, UpdateClusterRequest};
-use gantry_state::{Op, State};
+use gantry_state::{Op, State, Transaction};
 
 use self::check::Check;
 use crate::context::{Context, Cost};
@@ -43,7 +43,7 @@ pub(crate) enum WriteKind {
     Task,
 }
 
-/// Checks the images that a decision adds to services, and adds the warnings to it.
+/// Checks the images and files that a decision adds to services, and adds the warnings to it.
 ///
 /// # Errors
 /// Fails if one of them violates an enforced rule.
@@ -53,13 +53,23 @@ pub(crate) async fn review(
     decision: &mut Decision,
     kind: WriteKind,
 ) -> Result<(), ApiError> {
+    let mut warnings = Vec::new();
+    for violation in FileViolation::of_write(state, &decision.transaction) {
+        if kind == WriteKind::Task && violation.was_admitted(state) {
+            continue;
+        }
+        if !violation.rule.only_warns {
+            return Err(violation.refusal());
+        }
+        let service = violation.service;
+        warnings.push((service.reference(), service.name.clone(), violation.reason()));
+    }
     let mut uses = new_uses(state, &decision.transaction);
     uses.retain(|used| kind != WriteKind::Task || !used.was_admitted(state));
-    if uses.is_empty() {
-        return Ok(());
-    }
-    let checks = check_all(context, state, uses, &decision.transaction.ops, kind).await?;
-    let mut warnings = Vec::new();
+    let checks = match uses.is_empty() {
+        true => Vec::new(),
+        false => check_all(context, state, uses, &decision.transaction.ops, kind).await?,
+    };
     for (used, check) in checks {
         for warning in check.verdict(&used.service.object())? {
             warnings.push((used.service.reference(), used.service.name.clone(), warning));
@@ -73,6 +83,11 @@ pub(crate) async fn review(
         decision.warn(&service, warning);
     }
     Ok(())
+}
+
+/// Returns whether [`review`] has anything to check in a transaction.
+pub(crate) fn needs_review(state: &State, transaction: &Transaction) -> bool {
+    !new_uses(state, transaction).is_empty() || !FileViolation::of_write(state, transaction).is_empty()
 }
 
 /// Checks that a service may get a digest, which the cluster need not have yet. Warnings are left to the write.
@@ -95,7 +110,7 @@ pub(crate) async fn require(context: &Context, service: ServiceId, image: &str, 
     check.verdict(&service.object()).map(drop)
 }
 
-/// Verifies the images that services already have, and returns the violations.
+/// Verifies the images and files that services already have, and returns the violations.
 ///
 /// # Errors
 /// Fails without a quorum.
@@ -113,6 +128,11 @@ pub(crate) async fn report(context: &Context) -> Result<CheckSignaturesReply, Ap
         let object = used.service.object();
         let reasons = check.verdict(&object).unwrap_or_else(|error| vec![error.reason]);
         violations.extend(reasons.iter().map(|reason| format!("{object}: {reason}")));
+    }
+    for service in state.services() {
+        for violation in FileViolation::of_service(&state, service) {
+            violations.push(format!("{}: {}", service.object(), violation.reason()));
+        }
     }
     violations.dedup();
     let total = violations.len() as u64;

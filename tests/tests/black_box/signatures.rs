@@ -215,9 +215,38 @@ fn only_signed_images_run_and_a_new_rule_stops_nothing() {
     let id = signer.run("image ls --quiet app:1");
     signer.refuses(&format!("run --rm {} true", id.trim()), "no signature");
 
+    project_files_need_an_exemption(&signer);
+
     signer.run("image policy set release --key DIR/release.pub --warn");
     signer.run("service rollback web");
     assert!(signer.run("events").contains("violates signature rule release"));
+}
+
+/// Runs a program from the project with the signed image `app:3`.
+fn project_files_need_an_exemption(signer: &Signer<'_>) {
+    const APPLY: &str = "apply -f DIR/own.yaml --wait --timeout 60s";
+    const FOUND: &str = "files outside a signed image";
+    let service = json!({
+        "image": "app:3", "entrypoint": ["sh", "/own/program"], "volumes": ["./bin:/own:ro"], "stop_grace_period": "0s",
+        "deploy": { "update_config": { "monitor": "100ms" } },
+    });
+    signer.write(
+        "own.yaml",
+        &json!({ "name": "own", "services": { "tool": service } }).to_string(),
+    );
+    signer.write("bin/program", "sleep 1000");
+    signer.run("image policy set release --key DIR/release.pub");
+    signer.refuses(APPLY, FOUND);
+    signer.run("image policy set release --key DIR/release.pub --exempt gantry.local/project/files");
+    signer.run(APPLY);
+
+    let set = signer.gantry("image policy set release --key DIR/release.pub");
+    assert!(set.err.contains("service own/tool: bind mount ./bin"), "{set:?}");
+    signer.run("plan -f DIR/own.yaml");
+    signer.run("service restart -n own tool --wait");
+    signer.write("bin/program", "sleep 2000");
+    signer.refuses("plan -f DIR/own.yaml", FOUND);
+    signer.refuses(APPLY, FOUND);
 }
 
 #[test]

@@ -12,6 +12,8 @@
 //! - The editor deploys a signed image. [`Subject::violated`] returns the rule until a server has added the key to the evidence.
 //! - The editor later rolls back. The unsigned digest is new to the service again, and is refused.
 
+mod files;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::build::RegistryAuth;
@@ -23,6 +25,8 @@ use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, Spec, image_namespace};
 use gantry_model::spec::{DataKind, ServiceSpec};
 use gantry_model::{Bytes64, Digest, ImageReference, Name, ObjectRef};
 use gantry_state::{NewEvent, Object, Op, State, Transaction};
+
+pub use self::files::{FileViolation, PROJECT_FILES};
 
 /// Number of an image's repositories beyond which only those count that bring it under another rule.
 const REPOSITORIES_MAX: usize = 4;

@@ -1,8 +1,8 @@
 //! Which images the signature rules apply to, and which satisfy them.
 
-use gantry_leader::signatures::{Subject, new_uses};
+use gantry_leader::signatures::{FileViolation, PROJECT_FILES, Subject, new_uses};
 use gantry_model::object::{BaseEvidence, ImageEvidence, SignatureRule, TagRecord};
-use gantry_model::spec::ImageMount;
+use gantry_model::spec::{ImageMount, ServiceSpec};
 use gantry_model::{NodeId, Timestamp};
 use gantry_state::{Object, Op, Transaction};
 use serde_json::{Value, json};
@@ -150,4 +150,77 @@ fn a_rule_that_would_not_work_is_refused() {
         let error = record.validate().unwrap_err().into_error("rules");
         assert!(error.reason.contains(reason), "{error}");
     }
+}
+
+/// Returns a spec that has `container` merged into its container, and these shared volumes.
+fn spec_with(container: &Value, volumes: Value) -> ServiceSpec {
+    let mut spec = spec();
+    let first = &mut spec.template.containers[0].spec;
+    let mut merged = serde_json::to_value(&*first).expect("it is serializable");
+    for (key, value) in container.as_object().expect("an object") {
+        merged[key] = value.clone();
+    }
+    *first = serde_json::from_value(merged).expect("a valid container");
+    spec.template.volumes = serde_json::from_value(volumes).expect("valid volumes");
+    spec
+}
+
+fn shipping(delivery: Value) -> ServiceSpec {
+    let mount = json!({"source": "./bin", "delivery": delivery});
+    spec_with(&json!({"project_mounts": [mount]}), json!([]))
+}
+
+fn copy_of(digit: &str) -> ServiceSpec {
+    shipping(json!({"copy": {"image": digest(digit), "target": "/own", "read_only": true}}))
+}
+
+/// Returns the number of violations if the service `web` got a spec.
+fn added_violations(cluster: &Cluster, spec: ServiceSpec) -> usize {
+    let mut service = cluster.state.services().next().expect("it exists").clone();
+    service.spec = spec.into();
+    let transaction = Transaction::new(Timestamp(1), vec![Op::put(service)]);
+    FileViolation::of_write(&cluster.state, &transaction).len()
+}
+
+#[test]
+fn a_rule_for_all_images_refuses_shipped_and_executable_files() {
+    let mut cluster = Cluster::new();
+    cluster.apply(&application(&[("web", spec())]));
+    set_rule(&mut cluster, rule("images", json!(["*"])));
+    for (mode, expected) in [(0o644, 0), (0o700, 1), (0o441, 1)] {
+        let mount = json!({"source": "tool", "target": "/tool", "uid": 0, "gid": 0, "mode": mode});
+        for kind in ["configs", "secrets"] {
+            let spec = spec_with(&json!({kind: [mount]}), json!([]));
+            assert_eq!(added_violations(&cluster, spec), expected, "{kind} {mode:o}");
+        }
+        for source in [
+            json!({"all_keys": {"kind": "config", "name": "tool"}}),
+            json!({"field": "labels"}),
+        ] {
+            let volume = json!({"name": "tool", "projection": {"files": [{"mode": mode, "source": source}]}});
+            let spec = spec_with(&json!({}), json!([volume]));
+            assert_eq!(added_violations(&cluster, spec), expected, "{source} {mode:o}");
+        }
+    }
+    let seed = shipping(json!({"seed": {"image": digest("1"), "volume": "bin"}}));
+    assert_eq!(added_violations(&cluster, seed), 1);
+    for (field, value, expected) in [
+        ("images", "*", 1),
+        ("images", PROJECT_FILES, 1),
+        ("images", "ghcr.io/acme/*", 0),
+        ("exempt", PROJECT_FILES, 0),
+        ("namespaces", "blog", 0),
+    ] {
+        set_rule(&mut cluster, rule(field, json!([value])));
+        assert_eq!(added_violations(&cluster, copy_of("1")), expected, "{field} {value}");
+    }
+}
+
+#[test]
+fn a_service_keeps_its_files_under_a_new_rule_but_cannot_change_them() {
+    let mut cluster = Cluster::new();
+    cluster.apply(&application(&[("web", copy_of("1"))]));
+    set_rule(&mut cluster, rule("images", json!(["*"])));
+    assert_eq!(added_violations(&cluster, copy_of("1")), 0);
+    assert_eq!(added_violations(&cluster, copy_of("2")), 1);
 }

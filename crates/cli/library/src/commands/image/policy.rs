@@ -40,7 +40,7 @@ pub struct SetArgs {
     /// Cover these repositories, such as 'ghcr.io/acme/*'
     #[arg(long, value_name = "PATTERN", default_value = "*")]
     image: Vec<String>,
-    /// Accept unsigned images that come from these external repositories
+    /// Accept unsigned images that come from these external repositories; gantry.local/project/files accepts the files of projects
     #[arg(long, value_name = "PATTERN")]
     exempt: Vec<String>,
     /// Apply only in these namespaces (default: in all, and to standalone containers)
@@ -78,7 +78,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
             }),
             total => {
                 let error = ApiError::conflict("signature rules", format!("violations: {total}"));
-                Err(error.hint("sign these images, or deploy signed ones").into())
+                Err(error.hint("deploy signed images, and move such files into them").into())
             }
         },
     }
@@ -128,7 +128,7 @@ async fn set(global: &Global, client: &Client, args: SetArgs) -> Outcome {
         );
     }
     if warn_of_violations(client).await? > 0 {
-        output::note("note: these services keep running; the rules apply when their images change");
+        output::note("note: these services keep running; the rules apply when their images or files change");
     }
     Ok(())
 }

@@ -27,6 +27,8 @@ mod access;
 mod agents;
 mod api;
 mod context;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod leader_tasks;
 mod membership;
 mod oidc;

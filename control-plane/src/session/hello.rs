@@ -18,7 +18,7 @@ pub(super) fn read_clock(hello: &Hello, env: &dyn Env) -> Clocks {
 }
 
 /// Decodes the node information in a hello.
-pub(super) fn parse_node_info(id: NodeId, hello: Hello) -> Result<NodeInfo, ApiError> {
+pub(crate) fn parse_node_info(id: NodeId, hello: Hello) -> Result<NodeInfo, ApiError> {
     if hello.name.len().max(hello.address.len()) > IDENTIFIER_BYTES_MAX {
         let reason = format!("name and address must not exceed {IDENTIFIER_BYTES_MAX} bytes");
         return Err(ApiError::invalid(format!("hello of node {id}"), reason));

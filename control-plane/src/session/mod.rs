@@ -3,7 +3,7 @@
 //! The two `Open` methods bypass tonic (see `stream`), which handles all other calls.
 
 mod csi_credentials;
-mod hello;
+pub(crate) mod hello;
 mod image_disputes;
 mod networks;
 mod open;

@@ -27,7 +27,7 @@ const KEY_HEADER_BYTES: usize = 26;
 
 /// What was found instead of a valid signature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub(super) enum Mismatch {
+pub(crate) enum Mismatch {
     #[error("a signature by another key")]
     OtherKey,
     #[error("a signature for another digest")]

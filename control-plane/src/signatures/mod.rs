@@ -11,7 +11,7 @@
 mod check;
 mod cosign;
 pub(crate) mod nodes;
-mod search;
+pub(crate) mod search;
 mod sources;
 #[cfg(test)]
 mod tests;

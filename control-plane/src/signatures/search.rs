@@ -22,7 +22,7 @@ const DOCUMENT_BYTES_MAX: usize = 256 << 10;
 
 /// A document of a repository.
 #[derive(Debug)]
-pub(super) enum Document {
+pub(crate) enum Document {
     Tag(String),
     Manifest(Digest),
     Blob(Digest),
@@ -31,7 +31,7 @@ pub(super) enum Document {
 
 /// A repository.
 #[tonic::async_trait]
-pub(super) trait Source: Send + Sync {
+pub(crate) trait Source: Send + Sync {
     /// Returns a document, or no bytes if it does not exist.
     async fn read(&self, document: &Document) -> Result<Bytes, ApiError>;
 }
@@ -53,19 +53,19 @@ impl Manifest {
 
 /// A search for signatures, with what it has found so far.
 #[derive(Debug, Default)]
-pub(super) struct Search {
+pub(crate) struct Search {
     /// The keys to try.
-    pub(super) keys: BTreeSet<String>,
+    pub(crate) keys: BTreeSet<String>,
     /// Those that have signed the image.
-    pub(super) signers: BTreeSet<String>,
-    pub(super) mismatches: BTreeSet<Mismatch>,
+    pub(crate) signers: BTreeSet<String>,
+    pub(crate) mismatches: BTreeSet<Mismatch>,
     /// Why a document could not be read.
-    pub(super) failure: Option<ApiError>,
+    pub(crate) failure: Option<ApiError>,
 }
 
 impl Search {
     /// Looks for signatures of an image, and of the index that `reference` resolves to, which is what cosign signs.
-    pub(super) async fn run(&mut self, source: &dyn Source, reference: &ImageReference, image: Digest) {
+    pub(crate) async fn run(&mut self, source: &dyn Source, reference: &ImageReference, image: Digest) {
         let named = match reference.digest() {
             Some(pinned) => Document::Manifest(pinned),
             None => Document::Tag(reference.tag().unwrap_or_default().to_string()),

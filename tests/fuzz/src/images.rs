@@ -1,11 +1,9 @@
 //! Tar archives, layers, image manifests and image configurations.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
-
 use gantry_image_store::{ImportOptions, ManifestInfo, Store, parse_config};
 use gantry_model::ImageReference;
+
+use crate::files::Outside;
 
 /// The size of a tar header, and the position of its checksum (POSIX ustar).
 const BLOCK: usize = 512;
@@ -15,10 +13,7 @@ const CHECKSUM: std::ops::Range<usize> = 148..156;
 pub(crate) fn layer(input: &[u8]) -> bool {
     let archive = with_checksums(input);
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let outside = dir.path().join("outside");
-    fs::create_dir(&outside).expect("create a directory next to the store");
-    fs::write(outside.join("marker"), "unchanged").expect("a marker file");
-    let before = snapshot(&outside);
+    let outside = Outside::create(dir.path());
 
     let store = Store::open(dir.path().join("store")).expect("an empty store opens");
     let reference: gantry_model::ImageReference = "fuzz:1".parse().expect("a valid reference");
@@ -26,24 +21,12 @@ pub(crate) fn layer(input: &[u8]) -> bool {
     images.extend(store.import_rootfs(archive.as_slice(), &reference, &ImportOptions::default()));
     let unpacked = images.iter().filter(|image| store.unpack(image.digest).is_ok()).count();
 
-    assert_eq!(snapshot(&outside), before, "a layer changed files outside of the store");
-    assert_eq!(fs::read_dir(dir.path()).expect("readable").count(), 2);
+    outside.assert_unchanged(1);
     unpacked > 0
 }
 
-/// Captures the ctime, which any write, link, chmod or chown advances, and the attributes whose change a coarse clock
-/// could hide.
-fn snapshot(dir: &Path) -> [Option<String>; 2] {
-    [dir.to_path_buf(), dir.join("marker")].map(|path| {
-        let file = fs::symlink_metadata(path).ok()?;
-        let changed = (file.ctime(), file.ctime_nsec());
-        let attributes = (file.mode(), file.uid(), file.nlink(), file.size());
-        Some(format!("{changed:?} {attributes:?}"))
-    })
-}
-
 /// Corrects the checksum of each ustar header; otherwise nearly every mutation is rejected at the first block.
-fn with_checksums(input: &[u8]) -> Vec<u8> {
+pub(crate) fn with_checksums(input: &[u8]) -> Vec<u8> {
     let mut archive = input.to_vec();
     for block in archive
         .chunks_exact_mut(BLOCK)

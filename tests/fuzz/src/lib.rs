@@ -4,12 +4,21 @@
 //! `tests/corpora.rs` replays `corpus/TARGET/`. A target returns whether the input got past the first parser, so that the replay
 //! notices a corpus that no longer reaches anything.
 
+mod backups;
+mod cluster;
+mod deltas;
 mod documents;
+mod files;
 mod http1;
 mod images;
 mod kubernetes;
+mod linked;
+mod reports;
 mod requests;
+mod signatures;
+mod snippets;
 mod specs;
+mod workers;
 
 /// A fuzz target. Returns whether the input was accepted.
 pub type Target = fn(&[u8]) -> bool;
@@ -30,6 +39,12 @@ pub fn target(name: &str) -> Option<Target> {
         "specs" => specs::apply_and_schedule,
         "kubernetes-body" => kubernetes::body,
         "kubernetes-patches" => kubernetes::patches,
+        "delta" => deltas::delta,
+        "worker-frames" => workers::frames,
+        "nginx-snippets" => snippets::nginx,
+        "signatures" => signatures::search,
+        "backup-repository" => backups::repository,
+        "node-reports" => reports::node_reports,
         _ => return None,
     })
 }

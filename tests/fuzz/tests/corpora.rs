@@ -42,4 +42,10 @@ replays! {
     specs: "specs",
     kubernetes_body: "kubernetes-body",
     kubernetes_patches: "kubernetes-patches",
+    delta: "delta",
+    worker_frames: "worker-frames",
+    nginx_snippets: "nginx-snippets",
+    signatures: "signatures",
+    backup_repository: "backup-repository",
+    node_reports: "node-reports",
 }

@@ -2,6 +2,8 @@
 //!
 //! **Invariant:** in an agent, the decoders run in a worker process. The caller limits their output.
 
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod worker;
 
 use std::io::{self, BufRead, BufReader, Read};

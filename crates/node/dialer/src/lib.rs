@@ -20,6 +20,8 @@ mod verifier;
 
 pub use dialer::Dialer;
 pub use error::{ConnectError, with_sources};
+#[cfg(feature = "fuzzing")]
+pub use fetch::fuzzing;
 pub use fetch::worker::{JOB as FETCH_JOB, run as run_fetch_worker};
 pub use fetch::{FetchBody, FetchError, Fetcher, InsecureVerifier, TlsSettings};
 pub use http::{Connector, HttpClient, Stream};

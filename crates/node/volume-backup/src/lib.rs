@@ -23,6 +23,8 @@ mod content;
 mod crypto;
 mod error;
 mod fingerprint;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod id;
 mod index;
 mod listing;

@@ -78,7 +78,7 @@ impl Store {
         Self::open(location, credentials, dialer)
     }
 
-    fn new(backend: Box<dyn Backend>, key: Key, config: Vec<u8>) -> Result<Self> {
+    pub fn new(backend: Box<dyn Backend>, key: Key, config: Vec<u8>) -> Result<Self> {
         let config: Config = from_json(&key.open(config).unwrap_or_default(), Name::Config)?;
         if !matches!(config.version, 1 | 2) {
             let value = config.version.to_string();

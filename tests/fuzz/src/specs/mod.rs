@@ -4,8 +4,6 @@
 //! and disturb the cluster. Whatever admission accepts must commit and be processed without a panic, a violated invariant (debug
 //! builds check them after every entry) or more memory than libFuzzer allows.
 
-mod cluster;
-
 use std::sync::LazyLock;
 
 use gantry_model::DurationMs;
@@ -13,11 +11,11 @@ use gantry_proto::api;
 use prost::Message;
 use serde_json::{Value, json};
 
-use cluster::Cluster;
+use crate::cluster::Cluster;
 
 const INSTRUCTIONS_MAX: usize = 16;
 
-static APPLICATION: LazyLock<Value> = LazyLock::new(|| {
+pub(crate) static APPLICATION: LazyLock<Value> = LazyLock::new(|| {
     let loaded = crate::documents::load(include_str!("compose.yaml"));
     let rendered = gantry_compose::render(&loaded.diagnostics, &loaded.sources, false);
     let application = loaded.application.unwrap_or_else(|| panic!("{rendered}"));

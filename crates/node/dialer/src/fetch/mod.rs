@@ -5,6 +5,8 @@
 //!
 //! **Invariant:** a worker is sent only what its server may see, and the TLS client key for that server.
 
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod protocol;
 mod tls;
 pub(crate) mod worker;

@@ -2,7 +2,7 @@
 
 use gantry_env::{Env, FreshIds, Seeded};
 use gantry_leader::admission::{self, Decision, DeleteScope};
-use gantry_leader::{Clocks, Controller, NodeInfo, Report, VolatileState, register, report};
+use gantry_leader::{Clocks, Controller, MetricSample, NodeInfo, Report, VolatileState, register, report};
 use gantry_model::object::{ClusterConfig, ClusterRecord, ImageRecord, NodeFacts, Replica, Service, TagRecord};
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::spec::Application;
@@ -12,13 +12,14 @@ use gantry_state::{Object, Op, Outcome, State, Transaction};
 use serde_json::{Value, json};
 
 const TERM: u64 = 1;
-const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+const START: Timestamp = Timestamp(1_795_446_030_000);
+pub(crate) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 /// Controller passes after each instruction: enough for the dependency chain of `compose.yaml`.
 const PASSES_MAX: usize = 10;
 /// With more replicas than this no further pass runs; the invariant checks of a debug build would take minutes.
 const REPLICAS_MAX: usize = 300;
 
-pub(super) struct Cluster {
+pub(crate) struct Cluster {
     env: Seeded,
     state: State,
     controller: Controller,
@@ -27,9 +28,9 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let mut cluster = Self {
-            env: Seeded::new(1, Timestamp(1_795_446_030_000)),
+            env: Seeded::new(1, START),
             state: State::default(),
             controller: Controller::begin(TERM, State::default()),
             crashes: false,
@@ -54,8 +55,32 @@ impl Cluster {
         cluster
     }
 
+    /// Continues with the state of another cluster, a minute after that was created, and with other IDs.
+    pub(crate) fn resume(state: State) -> Self {
+        Self {
+            env: Seeded::new(2, START.after(DurationMs::secs(60))),
+            controller: Controller::begin(TERM, state.clone()),
+            state,
+            crashes: false,
+        }
+    }
+
+    pub(crate) const fn state(&self) -> &State {
+        &self.state
+    }
+
+    pub(crate) const fn env(&self) -> &Seeded {
+        &self.env
+    }
+
+    pub(crate) fn record_samples(&mut self, samples: Vec<MetricSample>) {
+        for sample in samples {
+            self.controller.record_sample(sample, self.env.monotonic());
+        }
+    }
+
     /// Returns whether the document was admitted.
-    pub(super) fn apply(&mut self, document: &Value) -> bool {
+    pub(crate) fn apply(&mut self, document: &Value) -> bool {
         let Ok(application) = serde_json::from_value::<Application>(document.clone()) else {
             return false;
         };
@@ -63,7 +88,7 @@ impl Cluster {
     }
 
     /// Returns whether the message was admitted.
-    pub(super) fn apply_message(&mut self, message: api::Application) -> bool {
+    pub(crate) fn apply_message(&mut self, message: api::Application) -> bool {
         let Ok(application) = Application::from_proto(message) else {
             return false;
         };
@@ -76,19 +101,19 @@ impl Cluster {
         ))
     }
 
-    pub(super) fn scale(&mut self, service: usize, replicas: u32) {
+    pub(crate) fn scale(&mut self, service: usize, replicas: u32) {
         if let Some(service) = self.service(service) {
             self.submit(admission::scale(&self.state, &self.env, &service, replicas));
         }
     }
 
-    pub(super) fn roll_back(&mut self, service: usize) {
+    pub(crate) fn roll_back(&mut self, service: usize) {
         if let Some(service) = self.service(service) {
             self.submit(admission::rollback(&self.state, &self.env, &service, 0));
         }
     }
 
-    pub(super) fn delete(&mut self) {
+    pub(crate) fn delete(&mut self) {
         if let Some(service) = self.service(0) {
             self.submit(admission::delete(
                 &self.state,
@@ -99,17 +124,17 @@ impl Cluster {
         }
     }
 
-    pub(super) fn advance(&mut self, time: DurationMs) {
+    pub(crate) fn advance(&mut self, time: DurationMs) {
         self.env.advance(time);
         self.settle();
     }
 
-    pub(super) fn lose_node(&mut self, index: usize) {
+    pub(crate) fn lose_node(&mut self, index: usize) {
         self.controller.mark_node_down(NODES[index % NODES.len()]);
         self.settle();
     }
 
-    pub(super) fn toggle_crashes(&mut self) {
+    pub(crate) fn toggle_crashes(&mut self) {
         self.crashes = !self.crashes;
     }
 
@@ -158,7 +183,7 @@ impl Cluster {
     }
 
     /// Nothing writes concurrently, so every transaction must commit; followers must decode the same one from the log.
-    fn commit(&mut self, transaction: &Transaction) -> Outcome {
+    pub(crate) fn commit(&mut self, transaction: &Transaction) -> Outcome {
         let entry = rmp_serde::to_vec_named(transaction).expect("a transaction can be encoded");
         let decoded: Transaction = rmp_serde::from_slice(&entry).expect("a follower can decode the entry");
         assert!(decoded == *transaction, "the log changes a transaction");
@@ -193,7 +218,7 @@ impl Cluster {
         let is_running = phase == Phase::Running;
         let observed = Observed {
             phase,
-            sequence: replica.observed.sequence + 1,
+            sequence: replica.observed.sequence.saturating_add(1),
             ready: is_running,
             started_at: now.into(),
             ready_since: is_running.then_some(now).into(),

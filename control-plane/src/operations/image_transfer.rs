@@ -36,7 +36,7 @@ pub async fn import_image(
     mut input: Streaming<ImportImageChunk>,
 ) -> Result<ImportImageReply, ApiError> {
     let first = first_message(&mut input).await?;
-    let Some(import_image_chunk::Chunk::Start(start)) = first.and_then(|message| message.chunk) else {
+    let Some(import_image_chunk::Chunk::Start(mut start)) = first.and_then(|message| message.chunk) else {
         return Err(ApiError::invalid("image", "the first message must be a start message"));
     };
     let state = context.raft.linearizable().await?;
@@ -48,6 +48,7 @@ pub async fn import_image(
         has_host_access: call.has_host_access,
     };
     let node = select_storage_node(&state, work, &start.node, caller)?.clone();
+    start.namespace = owner.as_ref().map(Name::to_string).unwrap_or_default();
     let mut client = agent(context, &node);
     // The node is not trusted for the names in an archive: the caller reads them and sets the tags.
     let sets_tag = start.format() != Format::Archive && !start.untagged;

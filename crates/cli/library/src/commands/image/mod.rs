@@ -155,7 +155,7 @@ async fn import(global: &Global, args: ImportArgs) -> Outcome {
         changes: args.change,
         node: args.node,
         message: args.message,
-        untagged: false,
+        ..ImportImageStart::default()
     };
     show(global, &upload(&client, start, &args.path, None).await?)
 }

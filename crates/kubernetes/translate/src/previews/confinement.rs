@@ -155,7 +155,8 @@ fn default_nodes(state: &State) -> Constraint {
 }
 
 fn is_open_worker(node: &Node) -> bool {
-    !node.facts.runs_server && node.availability == Availability::Active && node.taints().is_empty()
+    let takes_any_replica = node.taints().is_empty() && !node.is_reserved();
+    !node.facts.runs_server && node.availability == Availability::Active && takes_any_replica
 }
 
 /// Gives a quota the limits that it lacks.

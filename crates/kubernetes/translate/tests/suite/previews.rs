@@ -266,6 +266,18 @@ fn a_new_preview_is_isolated_and_stays_off_the_servers_if_it_can() {
 }
 
 #[test]
+fn a_preview_is_not_left_with_only_workers_that_are_reserved_for_others() {
+    let mut cluster = Cluster::with_nodes(2);
+    let mut nodes: Vec<_> = cluster.state().nodes().cloned().collect();
+    nodes[0].facts.runs_server = true;
+    let reservation = "gantry.reserved-for/shop".to_string();
+    nodes[1].labels.insert(reservation, "true".to_string());
+    cluster.store(nodes.iter().cloned().map(Object::from));
+    open(&mut cluster, "pr-1", &rule("pulls")).unwrap();
+    assert!(given_nodes(&cluster, "pr-1").contains(&nodes[0].name));
+}
+
+#[test]
 fn the_containers_of_a_preview_get_limits_but_no_reservations() {
     let mut cluster = Cluster::new();
     open(&mut cluster, "pr-1", &rule("pulls")).unwrap();

@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::sync::Arc;
 
+use gantry_image_store::ImageError;
 use tar::EntryType;
 
 use crate::fixtures::{

@@ -60,10 +60,10 @@ pub(crate) fn add_preview(cluster: &mut Cluster) {
 
 fn given_nodes(cluster: &Cluster, namespace: &str) -> Vec<String> {
     let state = cluster.state();
-    let isolation = state.isolation(&name(namespace)).expect("it is isolated");
-    let given = state
-        .nodes()
-        .filter(|node| gantry_scheduler::is_given(node, Some(isolation)));
+    let namespace = name(namespace);
+    assert!(state.isolation(&namespace).is_some(), "{namespace} is not isolated");
+    let tenant = gantry_scheduler::Tenant::of(state, &namespace);
+    let given = state.nodes().filter(|node| tenant.may_use(node));
     given.map(|node| node.name.clone()).collect()
 }
 

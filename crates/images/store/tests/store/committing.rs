@@ -102,7 +102,7 @@ pub fn changes(count: usize) -> impl Strategy<Value = Vec<(PathBuf, Change)>> {
 /// Returns every path below a directory, and the directory itself.
 fn paths(dir: &Path) -> Vec<PathBuf> {
     let mut found = vec![dir.to_path_buf()];
-    if dir.symlink_metadata().unwrap().is_dir() {
+    if dir.symlink_metadata().expect("the path exists").is_dir() {
         found.extend(names(dir).into_iter().flat_map(|name| paths(&dir.join(name))));
     }
     found
@@ -113,14 +113,16 @@ pub fn describe(dir: &Path) -> BTreeMap<PathBuf, String> {
     let mut first_paths = BTreeMap::new();
     let mut found = BTreeMap::new();
     for path in paths(dir) {
-        let status = path.symlink_metadata().unwrap();
-        let relative = path.strip_prefix(dir).unwrap().to_path_buf();
+        let status = path.symlink_metadata().expect("the entry exists");
+        let relative = path.strip_prefix(dir).expect("it is below the root").to_path_buf();
         if FileType::from_raw_mode(status.mode()) == FileType::CharacterDevice && status.rdev() == 0 {
             found.insert(relative, "whiteout".to_string());
             continue;
         }
         let first = first_paths.entry(status.ino()).or_insert_with(|| relative.clone());
-        let content = status.is_file().then(|| sha256(&fs::read(&path).unwrap()));
+        let content = status
+            .is_file()
+            .then(|| sha256(&fs::read(&path).expect("the file is readable")));
         let time = (!status.is_dir()).then(|| (status.mtime(), status.mtime_nsec()));
         let numbers = (status.mode(), status.uid(), status.gid(), status.rdev(), time);
         let xattrs = XATTRS.map(|(name, _)| xattr(&path, name));
@@ -144,13 +146,21 @@ pub fn commit(store: &Store, lease: &Lease, upper: &Path) -> Result<CommittedLay
 
 /// Asserts that a layer packs to its diff ID, and that another node gets the same files from that tar.
 fn assert_equals_its_tar(store: &Store, lease: &Lease, layer: &CommittedLayer) {
-    let blob = store.layer_blob(lease, layer.chain, LayerCompression::None).unwrap();
-    let tar = fs::read(store.dir().join("blobs/sha256").join(blob.digest.hex())).unwrap();
+    let blob = store
+        .layer_blob(lease, layer.chain, LayerCompression::None)
+        .expect("the layer has a blob");
+    let tar = fs::read(store.dir().join("blobs/sha256").join(blob.digest.hex())).expect("the blob is stored");
     assert_eq!((sha256(&tar), tar.len() as u64), (layer.diff_id, layer.size.0));
     let other = TestStore::new();
-    let stored = store.chain_dirs(layer.chain).unwrap().remove(0);
-    assert_eq!(describe(&stored), describe(&other.unpack(&tar).unwrap()));
-    assert_eq!(store.verify(&BTreeSet::new(), false).unwrap(), []);
+    let stored = store.chain_dirs(layer.chain).expect("the layer is unpacked").remove(0);
+    assert_eq!(
+        describe(&stored),
+        describe(&other.unpack(&tar).expect("the tar unpacks"))
+    );
+    assert_eq!(
+        store.verify(&BTreeSet::new(), false).expect("the store is readable"),
+        []
+    );
 }
 
 #[test]

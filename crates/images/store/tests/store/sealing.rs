@@ -20,9 +20,11 @@ const NONE: BTreeSet<Digest> = BTreeSet::new();
 fn build(world: &TestStore, text: &str) -> Digest {
     let lease = world.store.lease_in_memory(DurationMs::secs(600));
     let workspace = world.store.workspace();
-    let upper = workspace.create_subdir("upper").unwrap();
-    fs::write(upper.join("note"), text).unwrap();
-    commit(&world.store, &lease, &upper).unwrap().chain
+    let upper = workspace.create_subdir("upper").expect("the directory is new");
+    fs::write(upper.join("note"), text).expect("the directory is writable");
+    commit(&world.store, &lease, &upper)
+        .expect("the layer is committed")
+        .chain
 }
 
 fn image_of(world: &TestStore, top: Digest) -> Digest {
@@ -31,7 +33,11 @@ fn image_of(world: &TestStore, top: Digest) -> Digest {
         top: Some(top),
         ..ImageDraft::default()
     };
-    world.store.write_image(&lease, &draft).unwrap().digest
+    world
+        .store
+        .write_image(&lease, &draft)
+        .expect("the image is written")
+        .digest
 }
 
 fn layer_dir(world: &TestStore, chain: Digest) -> PathBuf {
@@ -49,16 +55,17 @@ pub fn upgrade(world: TestStore) -> TestStore {
         .filter(|name| name.ends_with(".json"))
     {
         let path = dir.join("records").join(name);
-        let mut record: Map<String, Value> = serde_json::from_slice(&read_checksummed(&path).unwrap()).unwrap();
+        let mut record: Map<String, Value> =
+            serde_json::from_slice(&read_checksummed(&path).expect("the record is intact")).expect("it is JSON");
         record.retain(|field, _| FIELDS.contains(&field.as_str()));
         write_checksummed(
             &path,
-            &serde_json::to_vec(&record).unwrap(),
+            &serde_json::to_vec(&record).expect("a map serializes"),
             WriteOptions::PUBLIC.unsynced(),
         )
-        .unwrap();
+        .expect("the record is writable");
     }
-    let store = Store::open(dir).unwrap();
+    let store = Store::open(dir).expect("the store opens");
     TestStore { temp_dir, store }
 }
 

@@ -1,6 +1,8 @@
 //! Host information that the agent reports to the cluster.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use gantry_cgroup::Headroom;
 use gantry_image_spec::host_architecture;
@@ -75,7 +77,7 @@ pub(crate) fn gather(config: &AgentConfig) -> Result<NodeFacts, ApiError> {
         generic: generic(config),
         labels: config.labels.clone(),
         runs_server: config.runs_server,
-        instance: crate::session::membership::instance(&config.data_dir),
+        instance: instance(&config.data_dir),
         fences: true,
         prepares_images: true,
         listen_port: Some(config.listen.port()).filter(|port| ![0, AGENT_PORT].contains(port)),
@@ -86,6 +88,17 @@ pub(crate) fn gather(config: &AgentConfig) -> Result<NodeFacts, ApiError> {
             .collect(),
         ..NodeFacts::default()
     })
+}
+
+/// Returns a value that survives an agent restart but differs after a reboot, on a cloned machine, and for a copied data directory.
+fn instance(data_dir: &Path) -> String {
+    let inode = |path: &Path| fs::metadata(path).map_or(0, |metadata| metadata.ino());
+    format!(
+        "{}-{:x}-{:x}",
+        gantry_sys::boot_id().unwrap_or_default(),
+        inode(Path::new("/proc/self/ns/net")),
+        inode(data_dir)
+    )
 }
 
 /// Returns the configured generic resources, plus detected `disk` and `pids` capacities unless they are configured.

@@ -4,8 +4,6 @@
 //! Otherwise a service manager that restarts the agent would undo `node rm`, or let a clone take over while the original restarts.
 //! **Invariant:** a rejection stops replicas but deletes no volume.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -41,17 +39,6 @@ pub(crate) struct Rejected {
     pub(crate) duplicate_named: Option<String>,
     /// The server's reason.
     pub(crate) error: ApiError,
-}
-
-/// Returns a value that survives an agent restart but differs after a reboot, on a cloned machine, and for a copied data directory.
-pub(crate) fn instance(data_dir: &Path) -> String {
-    let inode = |path: &Path| fs::metadata(path).map_or(0, |metadata| metadata.ino());
-    format!(
-        "{}-{:x}-{:x}",
-        gantry_sys::boot_id().unwrap_or_default(),
-        inode(Path::new("/proc/self/ns/net")),
-        inode(data_dir)
-    )
 }
 
 /// Returns whether replicas were last started in this instance. If not, this machine may be a clone.

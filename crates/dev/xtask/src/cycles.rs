@@ -77,9 +77,11 @@ impl<'a> Module<'a> {
         let mut uses = Vec::new();
         for (index, pair) in tokens.windows(2).enumerate() {
             let mut rest = &tokens[index + 1..];
+            // A single colon ends the name of a field or a parameter.
+            let continues_path = tokens[..=index].ends_with(&[":", ":"]);
             if pair[0] == "use" {
                 expand(&mut rest, Vec::new(), &mut uses);
-            } else if pair[0] != ":" && matches!(pair[1], "crate" | "super") {
+            } else if !continues_path && matches!(pair[1], "crate" | "super") {
                 expand(&mut rest, Vec::new(), &mut paths);
             }
         }
@@ -219,6 +221,10 @@ mod tests {
             (
                 "fn f() { crate::Exported::new(); }",
                 Some("x/src: import cycle: a.rs uses b, b.rs uses c, c/inner.rs uses a"),
+            ),
+            (
+                "struct S { field: crate::b::B }",
+                Some("x/src: import cycle: b.rs uses c, c/inner.rs uses b"),
             ),
             (
                 "use super::Sibling;",

@@ -41,6 +41,7 @@ pub mod rbac;
 mod references;
 mod runtime_classes;
 mod storage;
+mod stored_keys;
 pub mod support;
 mod tolerations;
 pub mod uid;

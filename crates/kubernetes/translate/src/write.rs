@@ -11,7 +11,7 @@ use gantry_model::{ApiError, ErrorCode};
 use gantry_state::{Key, Op, Outcome, Precondition, State, Transaction};
 use serde_json::Value;
 
-use crate::messages;
+use crate::{ObjectKey, messages, stored_keys};
 
 /// Maximum number of warnings of one request. Each becomes a response header.
 const WARNINGS_MAX: usize = 32;
@@ -175,7 +175,7 @@ impl<'a> Write<'a> {
     /// Makes the write conflict with a concurrent creation or change of any object of a type in a namespace.
     pub fn depend_on_all(&mut self, resource: &ResourceType, namespace: &str) {
         self.require(Precondition::NoneWrittenIn {
-            first: crate::document::key_of(resource, &crate::ObjectKey::new(namespace, "")),
+            first: stored_keys::key_of(resource, &ObjectKey::new(namespace, "")),
             since: self.base.revision(),
         });
     }

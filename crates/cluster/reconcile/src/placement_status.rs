@@ -119,6 +119,15 @@ fn can_run_elsewhere(builder: &PlanBuilder<'_>, replica: &Replica, spec: &Servic
     replica.slot.index().is_some() && builder.recovers_replicas() && builder.view.state.nodes().any(is_candidate)
 }
 
+/// Whether a serving replica is on a node that its namespace has lost, and no other node could run a successor of this revision. Stopping
+/// it first would make no room, and it could not start again.
+pub(crate) fn is_stranded(builder: &PlanBuilder<'_>, replica: &Replica, revision: u32) -> bool {
+    let node = replica.node.and_then(|id| builder.view.state.node(id));
+    replica.is_endpoint()
+        && node.is_some_and(|node| !builder.tenant.may_use(node))
+        && !can_run_elsewhere(builder, replica, builder.spec_of(revision))
+}
+
 /// Stops the replicas whose volumes are about to move. Jobs run to their end instead.
 pub(crate) fn stop_for_moves(builder: &mut PlanBuilder<'_>) {
     if builder.service.spec.mode.is_job() {

@@ -9,7 +9,7 @@ use gantry_state::Op;
 
 use crate::budget::Disruption;
 use crate::builder::{Disposition, PlanBuilder};
-use crate::placement_status::{PlacementStatus, node_is_live, node_placement_status, placement_status};
+use crate::placement_status::{PlacementStatus, is_stranded, node_is_live, node_placement_status, placement_status};
 use crate::plan::Goal;
 use crate::preparation::may_stop_first;
 use crate::{backoff, budget, fence, overlap, relocate, stage, strategy};
@@ -282,6 +282,8 @@ fn replace(builder: &mut PlanBuilder<'_>, slot: Slot, replicas: &[&Replica], out
         old.is_endpoint() && builder.is_pinned(slot, old.revision) && !builder.would_free_node(old, goal.revision)
     };
     let is_blocked = builder.is_pinned(slot, goal.revision) && outgoing.iter().any(is_blocked);
+    let is_stranded = |old_replica: &Outgoing<'_>| is_stranded(builder, old_replica.replica, goal.revision);
+    let stop_first = stop_first && !outgoing.iter().any(is_stranded);
     if ((stop_first || single_writer) && !is_blocked) || builder.is_exclusive() {
         for old_replica in outgoing {
             // A replica of the goal revision that only has to move serves until its successor does.

@@ -417,3 +417,30 @@ fn replica_leaves_a_reserved_node_without_downtime_if_another_node_can_run_it() 
         assert_eq!(world.endpoints(id)[0].node != Some(node), leaves);
     }
 }
+
+#[test]
+fn an_update_does_not_stop_a_replica_on_a_reserved_node_until_another_node_can_run_its_successor() {
+    const RESERVATION: &str = "gantry.reserved-for/bank";
+    let (mut world, nodes) = World::with_nodes(2);
+    let id = world.apply_spec("web", replicated(1));
+    world.rounds(6);
+    let old = world.endpoints(id)[0].clone();
+    for node in &nodes {
+        world.edit_node(*node, |node| {
+            node.labels.insert(RESERVATION.into(), "true".into());
+        });
+    }
+    world.rounds(3);
+    world.apply_spec("web", replicated(1));
+    world.rounds(10);
+    let serving = Vec::from_iter(world.endpoints(id).iter().map(|replica| replica.id));
+    assert_eq!(serving, [old.id], "{:#?}", world.describe());
+
+    let other = nodes.into_iter().find(|node| Some(*node) != old.node).unwrap();
+    world.edit_node(other, |node| {
+        node.labels.remove(RESERVATION);
+    });
+    world.rounds(15);
+    let serving = Vec::from_iter(world.endpoints(id).iter().map(|replica| replica.revision));
+    assert_eq!(serving, [old.revision + 1], "{:#?}", world.describe());
+}

@@ -575,6 +575,10 @@ pub(crate) fn home_of_copies(state: &State, replica: &Replica, predecessor: Opti
         .and_then(|previous| previous.node)
 }
 
+/// The remedy for a replica that is pinned to a node which its namespace may no longer use.
+const LEAVE_LOST_NODE: &str = "ask a cluster admin to run `gantry volume move VOLUME NODE`; until then, do not stop the replica, \
+                               because it cannot start again on this node";
+
 /// Why a replica stays on a node that it would otherwise leave, and a hint.
 pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Hint)> {
     if !replica.is_active() {
@@ -614,7 +618,9 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Hint)
             ),
         )),
         Availability::Active | Availability::Pause => {
-            let reason = may_stay(node, spec, Tenant::of(state, &replica.namespace)).err()?;
+            let tenant = Tenant::of(state, &replica.namespace);
+            let reason = may_stay(node, spec, tenant).err()?;
+            let remedy = if tenant.may_use(node) { &remedy } else { LEAVE_LOST_NODE };
             Some((
                 format!("stays on node {name}, which {reason}: pinned by {what}"),
                 remedy.into(),

@@ -93,6 +93,7 @@ fn a_reserved_node_takes_the_replicas_builds_and_data_of_its_namespaces_only() {
 
     // Data stays until an admin moves it, and does not come back.
     until_shows(cluster, "doctor", "still has replicas or volumes of team");
+    until_shows(cluster, "explain -n team db", "volume move VOLUME NODE");
     let _ = admin(cluster, "node update h3 --label-add disk=ssd").ok();
     let _ = admin(cluster, "volume move team_data h3").ok();
     assert!(hosts(cluster, "db", 1).contains("h3"));
@@ -114,7 +115,10 @@ fn a_reserved_node_takes_the_replicas_builds_and_data_of_its_namespaces_only() {
         admin(cluster, "node update h2 --reserve-rm bnak"),
         "is not reserved for bnak",
     );
-    let _ = admin(cluster, "node update h2 --reserve-rm bank").ok();
+    let misspelled = admin(cluster, "node update h2 --reserve-add bank,bnak").err;
+    assert!(misspelled.contains("namespace bnak does not exist"), "{misspelled}");
+    assert!(!misspelled.contains("namespace bank does not exist"), "{misspelled}");
+    let _ = admin(cluster, "node update h2 --reserve-rm bank,bnak").ok();
     assert!(hosts(cluster, "intruder", 1).contains("h2"));
     assert_fails(
         build(alice, "--node h2 -t gantry.local/team/web", "true"),

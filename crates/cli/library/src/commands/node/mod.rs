@@ -265,6 +265,7 @@ async fn edit(client: &Client, args: UpdateArgs) -> Outcome {
             return Err(error.hint("run `gantry node ls` to list the reservations").into());
         }
     }
+    warn_of_unknown_namespaces(client, &args.reserve_add).await;
     let mut labels = [args.label_add, args.label_rm].concat();
     labels.extend(
         args.reserve_add
@@ -305,6 +306,22 @@ async fn update(client: &Client, request: UpdateNodeRequest) -> Outcome {
         ));
     }
     Ok(())
+}
+
+/// A node may be reserved ahead of the first deployment, but a misspelled name would only drive the other namespaces off it.
+async fn warn_of_unknown_namespaces(client: &Client, names: &[Name]) {
+    if names.is_empty() {
+        return;
+    }
+    // A user who may update nodes need not be allowed to list namespaces.
+    let Ok(known) = client.namespaces("").await else { return };
+    for name in names {
+        if known.iter().all(|namespace| namespace.name != name.as_str()) {
+            output::warn(&format!(
+                "namespace {name} does not exist yet; if that is a mistake, undo it with --reserve-rm {name}"
+            ));
+        }
+    }
 }
 
 fn reservation_note(node: &Node) -> String {

@@ -50,5 +50,5 @@ pub fn admit(state: &State, namespace: &Name, node: &Node) -> Result<BuildLimits
     };
     let reason = format!("its services leave nothing of its {exhausted} quota for a build");
     Err(ApiError::exhausted(object, reason)
-        .hint("scale down or delete services, or ask an administrator to raise the quota"))
+        .hint("scale down or delete services, deploy lower limits with --no-build, or ask an administrator to raise the quota"))
 }

@@ -128,7 +128,11 @@ impl WorkCgroup {
         };
         let name = format!("{}/steps", self.path);
         self.cgroups.create(&name, &resources)?;
-        Ok(StepCgroup { name, work: self })
+        Ok(StepCgroup {
+            name,
+            quota_memory: memory,
+            work: self,
+        })
     }
 
     /// Describes the memory limit, and how to raise it.
@@ -204,6 +208,8 @@ fn remove(group: &Group) {
 #[derive(Debug)]
 pub struct StepCgroup {
     name: String,
+    /// What the namespace's quota leaves for its builds.
+    quota_memory: Option<ByteSize>,
     work: WorkCgroup,
 }
 
@@ -214,9 +220,14 @@ impl StepCgroup {
         &self.name
     }
 
-    /// Returns a hint for a container that the kernel has killed for lack of memory.
+    /// Returns a hint for a container that the kernel has killed for lack of memory, which names the lower of its two limits.
     #[must_use]
     pub fn memory_hint(&self) -> String {
-        self.work.memory_hint()
+        match self.quota_memory.filter(|left| *left < self.work.cgroups.limits.memory) {
+            Some(left) => format!(
+                "the namespace's services leave {left} of its memory quota for builds; lower their limits, or have an admin raise the quota"
+            ),
+            None => self.work.memory_hint(),
+        }
     }
 }

@@ -149,6 +149,15 @@ fn a_build_beyond_the_limit_of_its_namespace_fails_alone() {
         assert!(error.contains("out of memory"), "{error}");
         assert!(error.contains("of namespace greedy share 48 MiB"), "{error}");
     }
+    for (quota, hint) in [("1g", "share 48 MiB"), ("32m", "leave 32 MiB of its memory quota")] {
+        let _ = admin(
+            cluster,
+            &format!("namespace update greedy --isolated --add-node {NODE} --max-memory {quota}"),
+        )
+        .ok();
+        let error = build(large_buffer).fails_with(1);
+        assert!(error.contains(hint), "{error}");
+    }
     let _ = build("FROM busybox:1\nCOPY Dockerfile /\nRUN cat /Dockerfile\n").ok();
     let _ = admin(cluster, &format!("build -t shared:1 {}", context(large_buffer))).ok();
     until_no_work_is_left(cluster);

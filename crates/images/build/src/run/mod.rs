@@ -101,8 +101,7 @@ pub(crate) fn run(
     drop(attached);
     let exit = exit?;
     if exit.code != 0 {
-        // With a quota, the namespace's own limit is the likely one.
-        let limited = cgroup.filter(|_| exit.oom_killed && work.request.limits.memory.is_none());
+        let limited = cgroup.filter(|_| exit.oom_killed);
         return Err(BuildError::Command {
             code: exit.code,
             oom_killed: exit.oom_killed,

@@ -699,7 +699,10 @@ fn a_changed_byte_of_a_layer_is_found_and_repaired_under_a_running_container() {
     for arguments in [&["image", "verify"][..], &["image", "verify", "--repair"]] {
         let found = gantry(cluster, NODE, arguments);
         assert!(
-            found.code == 1 && found.out.contains("differ from the layer's diff ID"),
+            found.code == 1
+                && found
+                    .out
+                    .contains("differ from the layer's diff ID; it is part of app:v1"),
             "{found:?}"
         );
     }

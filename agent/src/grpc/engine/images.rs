@@ -463,7 +463,10 @@ pub(super) async fn verify(service: &NodeService, repair: bool) -> Result<api::V
         remove_retired_layers(service).await?;
     }
     Ok(api::VerifyImagesReply {
-        items: findings.iter().map(encode_finding).collect(),
+        items: findings
+            .iter()
+            .map(|finding| encode_finding(service.images.store(), finding))
+            .collect(),
     })
 }
 
@@ -496,7 +499,25 @@ pub(crate) async fn remove_retired_layers(service: &NodeService) -> Result<(), A
         .await
 }
 
-fn encode_finding(finding: &Finding) -> api::ImageFinding {
+/// Describes a finding. That of a layer names the images that have it, since no other command shows chain IDs.
+fn describe_finding(store: &Store, finding: &Finding) -> String {
+    let Some(chain) = finding.layer() else {
+        return finding.to_string();
+    };
+    let mut images = store.list();
+    images.retain(|image| store.chain_of(image.digest).contains(&chain));
+    let mut names = Vec::new();
+    for image in images {
+        let tag = image.references.first().map(ImageReference::familiar);
+        names.push(tag.unwrap_or_else(|| image.digest.to_string()));
+    }
+    match names.is_empty() {
+        true => finding.to_string(),
+        false => format!("{finding}; it is part of {}", names.join(", ")),
+    }
+}
+
+fn encode_finding(store: &Store, finding: &Finding) -> api::ImageFinding {
     use api::image_finding::Problem;
     let (kind, object) = match finding {
         Finding::DamagedBlob { digest, .. } => (Problem::DamagedBlob, digest.to_string()),
@@ -510,7 +531,7 @@ fn encode_finding(finding: &Finding) -> api::ImageFinding {
     api::ImageFinding {
         problem: kind.into(),
         object,
-        message: finding.to_string(),
+        message: describe_finding(store, finding),
         hint: finding.hint().into(),
     }
 }

@@ -84,7 +84,7 @@ impl Finding {
                 "free disk space or pull the image again; repair removes the layer unless it is in use"
             }
             Self::DamagedMount { .. } => {
-                "repair restores the content of files; anything else is reported until the image is unused or the node has rebooted"
+                "repair, and if this remains, restart the image's containers; the old copy is then harmless, but reported until the image is unused or the node has rebooted"
             }
             Self::DanglingName { .. } => "repair removes the tag; tag the image again",
         }

@@ -225,5 +225,8 @@ pub async fn verify(global: &Global, args: &VerifyArgs) -> Outcome {
         output::note("all content matches its digest");
         return Ok(());
     }
+    if args.repair {
+        output::note("note: these were found before the repair; run the command without --repair to see what remains");
+    }
     Err(Failure::REPORTED)
 }

@@ -242,6 +242,10 @@ fn project_files_need_an_exemption(signer: &Signer<'_>) {
 
     let set = signer.gantry("image policy set release --key DIR/release.pub");
     assert!(set.err.contains("service own/tool: bind mount ./bin"), "{set:?}");
+    assert!(
+        set.err.contains("no longer exempts gantry.local/project/files"),
+        "{set:?}"
+    );
     signer.run("plan -f DIR/own.yaml");
     signer.run("service restart -n own tool --wait");
     signer.write("bin/program", "sleep 2000");

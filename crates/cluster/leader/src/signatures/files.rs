@@ -92,7 +92,7 @@ impl<'a> FileViolation<'a> {
     pub fn refusal(&self) -> ApiError {
         ApiError::denied(self.service.object(), self.reason()).hint(format!(
             "put programs into the image, and settings into configs that are not executable; \
-             or ask an admin to set the rule with --exempt {PROJECT_FILES}"
+             or ask an admin to set the rule again with all of its options and --exempt {PROJECT_FILES}"
         ))
     }
 }

@@ -106,6 +106,7 @@ async fn set(global: &Global, client: &Client, args: SetArgs) -> Outcome {
         };
         builders.push(found.ok_or_else(missing)?.0.to_string());
     }
+    let lost_exemptions = lost_exemptions(client, &args).await?;
     let is_partial = args.image.iter().all(|pattern| pattern != "*");
     let rule = SignatureRule {
         name: args.name.to_string(),
@@ -122,6 +123,12 @@ async fn set(global: &Global, client: &Client, args: SetArgs) -> Outcome {
     };
     client.cluster().update_cluster(&request).await?;
     print_name(global, &args.name)?;
+    if !lost_exemptions.is_empty() {
+        output::warn(&format!(
+            "the rule was replaced, and no longer exempts {}",
+            lost_exemptions.join(", ")
+        ));
+    }
     if is_partial {
         output::note(
             "note: a copy in another repository needs no signature; to prevent that, use --exempt instead of --image",
@@ -131,6 +138,17 @@ async fn set(global: &Global, client: &Client, args: SetArgs) -> Outcome {
         output::note("note: these services keep running; the rules apply when their images or files change");
     }
     Ok(())
+}
+
+/// Returns the repositories that the stored rule of this name exempts, but the new one does not.
+async fn lost_exemptions(client: &Client, args: &SetArgs) -> Result<Vec<String>, ApiError> {
+    let config = ClusterConfig::from_proto(client.cluster().get_cluster_config(&Empty {}).await?)?;
+    let stored = config.signature_rules.iter().find(|rule| rule.name == args.name);
+    let exempt = stored.into_iter().flat_map(|rule| &rule.exempt);
+    Ok(exempt
+        .map(ToString::to_string)
+        .filter(|pattern| !args.exempt.contains(pattern))
+        .collect())
 }
 
 fn print_name(global: &Global, name: &Name) -> Outcome {

@@ -9,7 +9,8 @@ use gantry_dockerfile::{
 };
 use gantry_image_store::{HistoryEntry, Store, UpperLayer, rfc3339};
 use gantry_model::build::{BuildEvent, BuildOutputKind, BuildRequest, BuildResult, MAIN_CONTEXT};
-use gantry_model::{ApiError, Cause, DurationMs, Timestamp};
+use gantry_model::resource::image_namespace;
+use gantry_model::{ApiError, Cause, DurationMs, ImageReference, Timestamp};
 
 use crate::allowance::Allowance;
 use crate::base::config_of;
@@ -153,7 +154,28 @@ fn build_one(work: BuildJob<'_>) -> std::result::Result<BuiltTarget<'_>, BuildFa
     })
 }
 
+/// Refuses a build that would take what the editors of one namespace control into an image of another, or into a shared one.
+fn check_names(request: &BuildRequest) -> Result<()> {
+    let Some(namespace) = request.namespace() else {
+        return Ok(());
+    };
+    let tags = request.tags.iter().chain(&request.spec.tags);
+    let mut references = tags.filter_map(|tag| tag.parse::<ImageReference>().ok());
+    match references.find(|reference| image_namespace(&reference.to_string()) != Some(namespace.as_str())) {
+        None => Ok(()),
+        Some(foreign) => Err(BuildError::rejected(
+            format!(
+                "a build for namespace {namespace} cannot also be named {}, because it uses the cache and the images of that \
+                 namespace's editors",
+                foreign.familiar()
+            ),
+            "build under a name outside gantry.local/, and add the other names with `gantry image tag`",
+        )),
+    }
+}
+
 fn check(request: &BuildRequest) -> Result<()> {
+    check_names(request)?;
     let spec = &request.spec;
     let has_other_network = !matches!(spec.network.as_deref(), None | Some("" | "default" | "none"));
     if request.limits.isolation.is_some() && (spec.privileged || spec.allows_host_network() || has_other_network) {

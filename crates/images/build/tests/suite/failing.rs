@@ -44,6 +44,26 @@ fn failing_command_reports_line_and_exit_code() {
 }
 
 #[test]
+fn a_build_for_a_namespace_gets_no_name_outside_it() {
+    if !can_run() {
+        return;
+    }
+    let mut lab = Lab::new();
+    let own = "gantry.local/staging/app";
+    let dockerfile = "FROM scratch\nWORKDIR /app\n";
+    for tags in [[own, "gantry.local/shop/app"], [own, "app"], ["app", own]] {
+        lab.request.tags = tags.map(String::from).to_vec();
+        let error = lab.try_build(dockerfile).0.expect_err("refused");
+        assert!(
+            error.reason.contains("namespace staging cannot also be named"),
+            "{error}"
+        );
+    }
+    lab.request.tags = vec![own.to_string(), format!("{own}:2")];
+    lab.try_build(dockerfile).0.expect("builds");
+}
+
+#[test]
 fn missing_inputs_are_reported() {
     if !can_run() {
         return;

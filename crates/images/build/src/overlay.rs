@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 
 use gantry_helper::Grant;
 use gantry_sys::mount::mount_overlay;
-use gantry_sys::path::proc_path;
 use nix::fcntl::{OFlag, open};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
@@ -134,7 +133,7 @@ fn open_dir(path: &Path) -> Result<OwnedFd> {
 }
 
 fn mount_layers(layers: &Layers, point: &Path) -> Result<()> {
-    let lower = layers
+    let mut lower = layers
         .lower
         .iter()
         .map(|dir| open_dir(dir))
@@ -146,26 +145,44 @@ fn mount_layers(layers: &Layers, point: &Path) -> Result<()> {
             Some([&open_dir(upper)?, &open_dir(work)?]),
             MsFlags::empty(),
         ),
-        None if lower.len() == 1 => return mount_single_layer(&lower[0], point),
-        None => mount_overlay(point, &lower, None, MsFlags::empty()),
+        None => {
+            // Overlayfs does not accept a single layer, so the empty mount point is the lowest. A bind mount would give a container the
+            // layer's own inodes, on which a lease (`fcntl(2)`) blocks every other user of the layer.
+            if lower.len() == 1 {
+                lower.push(open_dir(point)?);
+            }
+            mount_overlay(point, &lower, None, MsFlags::empty())
+        }
     };
     mounted.map_err(BuildError::errno("mount layers on", point))
-}
-
-/// Bind-mounts a single read-only layer, which overlayfs does not accept.
-fn mount_single_layer(layer: &OwnedFd, point: &Path) -> Result<()> {
-    let source = proc_path(layer);
-    mount(Some(&source), point, None::<&str>, MsFlags::MS_BIND, None::<&str>)
-        .map_err(BuildError::errno("bind a layer on", point))?;
-    let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
-    mount(None::<&str>, point, None::<&str>, flags, None::<&str>).map_err(BuildError::errno("remount read-only", point))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use gantry_sys::path::open_in_root;
+    use gantry_sys::path::{open_in_root, proc_path};
+    use nix::fcntl::{Flock, FlockArg};
     use std::io::Read;
+
+    #[test]
+    fn a_mount_of_a_single_layer_shares_no_locks_with_it() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let layer = dir.path().join("layer");
+        fs::create_dir(&layer).expect("directory");
+        fs::write(layer.join("file"), "").expect("file");
+        let layers = Layers {
+            lower: vec![layer.clone()],
+            writable: None,
+        };
+        let mounted = Mounted::new(&layers, dir.path().join("point")).expect("mounts");
+        let lock = |root: &Path| {
+            let file = File::open(root.join("file")).expect("opens");
+            Flock::lock(file, FlockArg::LockExclusiveNonblock)
+        };
+        let _held = lock(mounted.path()).expect("locks");
+        assert!(lock(&layer).is_ok());
+        assert!(fs::write(mounted.path().join("file"), "changed").is_err());
+    }
 
     #[test]
     fn view_merges_layers_and_leaves_no_mount() {

@@ -2,7 +2,7 @@
 //!
 //! The time follows the disk space of the layer, because neither holes nor further hard links are read.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
@@ -150,13 +150,14 @@ fn for_each_block(file: &File, size: u64, mut visit: impl FnMut(u64, usize) -> i
 }
 
 /// Gives the regular files of `damaged`, which may be mounted, the content and time of those in `intact`. Overlayfs caches names, owners
-/// and modes, so it would not show other changes. A file with several links may belong to another layer, and is left as it is.
+/// and modes, so it would not show other changes. Another layer that has a link to a file has its damage too, and is restored with it.
 pub(crate) fn restore_files(damaged: &Path, intact: &Path) -> io::Result<()> {
     let intact = File::open(intact)?;
     let root = File::open(damaged)?;
+    let mut linked = BTreeSet::new();
     walk(&root, |entry| -> io::Result<()> {
         if file_type(entry.status) == SFlag::S_IFREG
-            && entry.status.st_nlink == 1
+            && (entry.status.st_nlink == 1 || linked.insert(entry.status.st_ino))
             && let Ok(source) = Resolve::NoSymlinks.open_regular(&intact, entry.path)
         {
             let source = File::from(source);

@@ -99,7 +99,13 @@ fn a_damaged_layer_is_unpacked_again() {
 fn a_byte_that_changed_before_the_first_check_is_found_and_restored_under_a_container() {
     let world = TestStore::new();
     let image = world
-        .import(&TarBuilder::default().file("page", "hello").end(), "web")
+        .import(
+            &TarBuilder::default()
+                .file("page", "hello")
+                .hard_link("twin", "page")
+                .end(),
+            "web",
+        )
         .unwrap()
         .digest;
     let in_use = BTreeSet::from([image]);

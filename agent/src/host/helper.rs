@@ -74,12 +74,16 @@ fn confine(kind: Kind, setup: &Setup) -> io::Result<()> {
     drop_privileges(kind, setup).map_err(failed("change its user"))?;
     // A restarted agent removes the directories that its predecessor's helpers write to. A change of credentials resets this.
     prctl::set_pdeathsig(Signal::SIGKILL).map_err(failed("set its parent-death signal"))?;
+    restrict_system_calls(kind).map_err(failed("load its seccomp filter"))
+}
+
+fn restrict_system_calls(kind: Kind) -> io::Result<()> {
     // A profile can select rules only by capability. No helper has this one.
     let selected = match kind {
         Kind::Images | Kind::Copy => 0,
         Kind::Repository => CAP_NET_BIND_SERVICE,
     };
-    filter_system_calls(SECCOMP_PROFILE, selected).map_err(failed("load its seccomp filter"))
+    filter_system_calls(SECCOMP_PROFILE, selected)
 }
 
 fn prepare(kind: Kind) -> io::Result<()> {
@@ -152,4 +156,34 @@ fn drop_privileges(kind: Kind, setup: &Setup) -> nix::Result<()> {
     setfsgid(Gid::from_raw(setup.file_gid));
     setfsuid(Uid::from_raw(setup.file_uid));
     capability::set(capabilities, capabilities, 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use nix::fcntl::{FcntlArg, fcntl};
+    use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
+
+    use super::*;
+
+    #[test]
+    fn the_filter_allows_only_the_listed_sockets_and_file_controls() {
+        let (pipe, _) = io::pipe().unwrap();
+        // The filter applies to this thread alone.
+        let probe = std::thread::spawn(move || {
+            restrict_system_calls(Kind::Repository).unwrap();
+            let open = |family, protocol| socket(family, SockType::Datagram, SockFlag::empty(), protocol).map(drop);
+            let allowed = [
+                open(AddressFamily::Inet, None),
+                open(AddressFamily::Netlink, Some(SockProtocol::NetlinkRoute)),
+                fcntl(&pipe, FcntlArg::F_GETFL).map(drop),
+            ];
+            let denied = [
+                open(AddressFamily::Netlink, Some(SockProtocol::NetlinkKObjectUEvent)),
+                open(AddressFamily::Vsock, None),
+                fcntl(&pipe, FcntlArg::F_GETPIPE_SZ).map(drop),
+            ];
+            (allowed, denied)
+        });
+        assert_eq!(probe.join().unwrap(), ([Ok(()); 3], [Err(Errno::ENOSYS); 3]));
+    }
 }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io;
+use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
@@ -17,7 +17,7 @@ use nix::sys::stat::{
     FchmodatFlags, Mode, SFlag, UtimensatFlags, fchmod, fchmodat, fstat, futimens, mkdirat, mknodat, utimensat,
 };
 use nix::sys::time::TimeSpec;
-use nix::unistd::{Gid, Uid, fchown, fchownat, linkat, symlinkat};
+use nix::unistd::{Gid, Uid, Whence, fchown, fchownat, linkat, lseek, symlinkat};
 
 use crate::Failure;
 use crate::failure::FailureContext;
@@ -90,10 +90,10 @@ impl Copy<'_> {
         }
         let kind = file_type(status);
         if kind == SFlag::S_IFREG {
-            let mut source = File::from(Resolve::NoSymlinks.open_regular(entry.parent, Path::new(name))?);
+            let source = File::from(Resolve::NoSymlinks.open_regular(entry.parent, Path::new(name))?);
             let flags = OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_WRONLY | OFlag::O_CLOEXEC;
             let mut copy = File::from(openat(to, name, flags, Mode::S_IRUSR | Mode::S_IWUSR)?);
-            io::copy(&mut source, &mut copy)?;
+            copy_data(&source, &mut copy, status.st_size)?;
             return Ok(set_status(copy.as_fd(), status)?);
         }
         if kind == SFlag::S_IFLNK {
@@ -115,6 +115,22 @@ impl Copy<'_> {
             UtimensatFlags::NoFollowSymlink,
         )?)
     }
+}
+
+/// Copies a file of `size` bytes without its holes, so that a sparse file of an image cannot fill the disk.
+fn copy_data(source: &File, copy: &mut File, size: i64) -> io::Result<()> {
+    let mut end = 0;
+    while end < size {
+        let start = match lseek(source, end, Whence::SeekData) {
+            Err(Errno::ENXIO) => break,
+            found => found?,
+        };
+        end = lseek(source, start, Whence::SeekHole)?.max(start + 1);
+        lseek(source, start, Whence::SeekSet)?;
+        lseek(&*copy, start, Whence::SeekSet)?;
+        io::copy(&mut source.take(end.abs_diff(start)), copy)?;
+    }
+    copy.set_len(size.unsigned_abs())
 }
 
 /// Sets the mode after the owner, because changing the owner clears the set-user-ID bit.

@@ -200,7 +200,7 @@ fn a_terminal_comes_only_from_devpts() {
 }
 
 #[test]
-fn volume_is_populated_with_deep_directories_and_hard_links() {
+fn volume_is_populated_with_deep_directories_hard_links_and_holes() {
     if !can_run() {
         return;
     }
@@ -209,8 +209,13 @@ fn volume_is_populated_with_deep_directories_and_hard_links() {
     let data = lab.path("layer/data");
     fs::create_dir_all(data.join(&deep)).expect("directories");
     fs::hard_link(data.join("from-image"), data.join(&deep).join("twin")).expect("hard link");
+    let sparse = fs::File::create(data.join("sparse")).expect("file");
+    std::os::unix::fs::FileExt::write_all_at(&sparse, b"data", 8 << 20).expect("written");
+    sparse.set_len(16 << 20).expect("extended");
     let volume = add_volume(&mut lab, "/data", None);
     lab.run();
+    assert!(fs::read(volume.join("sparse")).expect("copied") == fs::read(data.join("sparse")).expect("read"));
+    assert!(fs::metadata(volume.join("sparse")).expect("copied").blocks() * 512 < 8 << 20);
     let inode = |path: PathBuf| fs::metadata(path).expect("it was copied").ino();
     assert_eq!(inode(volume.join("from-image")), inode(volume.join(deep).join("twin")));
 }

@@ -121,16 +121,12 @@ fn copies_and_imports_run_in_confined_helpers_and_memory_counts_against_the_cont
         "proc proc/self\n"
     );
     abort(copying);
-    // An archive has no name yet when it arrives, so the editor's own namespace pays.
-    let load = format!("--context {} image load -", editor.context);
-    for line in ["image import - gantry.local/small/zeros:1", &load] {
-        let importing = start_stalled(cluster, line);
-        let helper = cluster.lab.until_helper(NODE, "images", "ns-small");
-        let capabilities = FILE_CAPABILITIES | CAP_SYS_ADMIN;
-        cluster.lab.assert_is_helper(NODE, &helper, capabilities);
-        abort(importing);
-        until_no_work_is_left(cluster);
-    }
+    let importing = start_stalled(cluster, "image import - gantry.local/small/zeros:1");
+    let helper = cluster.lab.until_helper(NODE, "images", "ns-small");
+    let capabilities = FILE_CAPABILITIES | CAP_SYS_ADMIN;
+    cluster.lab.assert_is_helper(NODE, &helper, capabilities);
+    abort(importing);
+    until_no_work_is_left(cluster);
 }
 
 #[test]

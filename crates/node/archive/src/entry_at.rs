@@ -5,7 +5,7 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -79,15 +79,32 @@ pub fn ensure_directory(
     resolve: Resolve,
     owner: Option<(u32, u32)>,
 ) -> io::Result<(OwnedFd, u64)> {
+    ensure_checked(root.as_fd(), path, resolve, owner, &mut |_| Ok(()))
+}
+
+/// Like [`ensure_directory`], and stops at the first new directory that `check` refuses.
+pub(crate) fn ensure_checked(
+    root: BorrowedFd<'_>,
+    path: &Path,
+    resolve: Resolve,
+    owner: Option<(u32, u32)>,
+    check: &mut dyn FnMut(BorrowedFd<'_>) -> io::Result<()>,
+) -> io::Result<(OwnedFd, u64)> {
     let mut count = 0;
-    let directory = resolve.ensure(root, path, Kind::Directory, |created| {
+    let mut refusal = None;
+    let ensured = resolve.ensure(root, path, Kind::Directory, |created| {
+        if let Err(error) = check(created.as_fd()) {
+            refusal = Some(error);
+            return Err(Errno::ECANCELED);
+        }
         count += 1;
         let inherited = fstat(&created)?.st_mode & nix::libc::S_ISGID;
         fchmod(&created, Mode::from_bits_truncate(IMPLIED_DIRECTORY_MODE | inherited))?;
         owner.map_or(Ok(()), |(uid, gid)| {
             fchown(&created, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))
         })
-    })?;
+    });
+    let directory = ensured.map_err(|errno| refusal.unwrap_or_else(|| errno.into()))?;
     match kind_of(&directory)? {
         Kind::Directory => Ok((directory, count)),
         Kind::File => Err(Errno::ENOTDIR.into()),

@@ -19,7 +19,7 @@ use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::sys::stat::{Mode, SFlag, makedev};
 
-use crate::entry_at::{EntryAt, Metadata, ensure_directory};
+use crate::entry_at::{EntryAt, Metadata, ensure_checked};
 use crate::limits::LAYER_ENTRIES_MAX;
 use crate::tarball::{Kind, Member, PathError, Segment, TarError, TarReader};
 use attributes::{XATTR_DEFAULT_ACL, is_allowed_xattr, is_layer_xattr};
@@ -204,17 +204,31 @@ impl<'a> Extractor<'a> {
         self.member(member, tar).map_err(|failure| failure.of(member))
     }
 
-    /// Opens the directory in which the next call of [`Self::extract`] creates `member`, even if a container replaces it in between.
-    /// Returns `None` for the destination itself.
+    /// Calls `check` with each directory that `member` changes: its missing parents as they are created, the one in which the next call of
+    /// [`Self::extract`] creates it even if a container replaces that in between, and an existing one whose attributes it sets.
     ///
     /// # Errors
-    /// Fails if the member is unsafe, or on a file system error.
-    pub fn directory_of(&mut self, member: &Member) -> Result<Option<Rc<OwnedFd>>, ExtractError> {
+    /// Fails if `check` does, if the member is unsafe, or on a file system error.
+    pub fn check_directories(
+        &mut self,
+        member: &Member,
+        check: &mut dyn FnMut(BorrowedFd<'_>) -> io::Result<()>,
+    ) -> Result<(), ExtractError> {
         let Some(path) = self.path_of(&member.path).map_err(|failure| failure.of(member))? else {
-            return Ok(None);
+            return Ok(());
         };
-        let directory = self.parent(path.parent().unwrap_or(Path::new("")));
-        directory.map(Some).map_err(|error| Failure::System(error).of(member))
+        let failed = |error| Failure::System(error).of(member);
+        let parent = self
+            .parent(path.parent().unwrap_or(Path::new("")), check)
+            .map_err(failed)?;
+        check(parent.as_fd()).map_err(failed)?;
+        // It may be the root of another file system.
+        if member.kind == Kind::Directory
+            && let Ok(existing) = EntryAt::new(parent, path.file_name().unwrap_or_default()).open_directory()
+        {
+            check(existing.as_fd()).map_err(failed)?;
+        }
+        Ok(())
     }
 
     /// Sets the final modes and times of the directories, innermost first.
@@ -274,7 +288,8 @@ impl<'a> Extractor<'a> {
             };
         };
         let name = path.file_name().unwrap_or_default();
-        let place = EntryAt::new(self.parent(path.parent().unwrap_or(Path::new("")))?, name);
+        let parent = self.parent(path.parent().unwrap_or(Path::new("")), &mut |_| Ok(()))?;
+        let place = EntryAt::new(parent, name);
         if self.options.is_layer && name.as_bytes().starts_with(WHITEOUT_PREFIX) {
             self.stats.entries += u64::from(whiteout::apply(&place, name.as_bytes())?);
             return Ok(());
@@ -316,7 +331,11 @@ impl<'a> Extractor<'a> {
         Ok((!parts.is_empty()).then(|| self.options.destination.join(OsStr::from_bytes(&parts.join(&b'/')))))
     }
 
-    fn parent(&mut self, path: &Path) -> io::Result<Rc<OwnedFd>> {
+    fn parent(
+        &mut self,
+        path: &Path,
+        check: &mut dyn FnMut(BorrowedFd<'_>) -> io::Result<()>,
+    ) -> io::Result<Rc<OwnedFd>> {
         if let Some((recent, directory)) = &self.cached_parent
             && recent == path
         {
@@ -324,7 +343,7 @@ impl<'a> Extractor<'a> {
         }
         let (directory, created) = match self.options.is_layer {
             true => implied::ensure_marked(self.root, path, self.options.resolve)?,
-            false => ensure_directory(self.root, path, self.options.resolve, self.options.implied_owner)?,
+            false => ensure_checked(self.root, path, self.options.resolve, self.options.implied_owner, check)?,
         };
         self.stats.entries += created;
         let directory = Rc::new(directory);
@@ -540,6 +559,23 @@ mod tests {
             );
             assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0, "{resolve:?}");
         }
+    }
+
+    #[test]
+    fn a_refusal_ends_the_creation_of_missing_parents() {
+        let mut writer = crate::TarWriter::new(Vec::new());
+        writer
+            .begin(&crate::Entry::plain(b"a/b/c/d", Kind::Fifo, 0o644))
+            .unwrap();
+        let bytes = writer.finish().unwrap();
+        let mut tar = TarReader::new(bytes.as_slice(), Limits::UNLIMITED);
+        let member = tar.next_member().unwrap().unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let root = File::open(dir.path()).unwrap();
+        let mut extractor = Extractor::new(&root, ExtractOptions::default());
+        let refused = extractor.check_directories(&member, &mut |_| Err(io::Error::other("no room")));
+        assert!(refused.unwrap_err().to_string().ends_with("no room"));
+        assert!(!dir.path().join("a/b").exists());
     }
 
     #[test]

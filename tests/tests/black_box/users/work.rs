@@ -23,6 +23,7 @@ services:
     mem_limit: 24m
     memswap_limit: 24m
     shm_size: 1g
+    tmpfs: [/scratch]
 ";
 
 /// Prints the bytes in tmpfs that count against the cgroup of process `$1`, with cgroup v1 or v2.
@@ -76,6 +77,29 @@ fn abort(mut stalled: Child) {
     assert!(!stalled.wait().expect("the CLI exits").success());
 }
 
+/// Returns an archive that gives one directory 30 MB of extended attributes, which a tmpfs keeps in memory.
+fn directory_with_attributes(name: &str) -> Vec<u8> {
+    let mut archive = tar::Builder::new(Vec::new());
+    let mut header = tar::Header::new_ustar();
+    header.set_entry_type(tar::EntryType::Directory);
+    header.set_mode(0o755);
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_mtime(0);
+    header.set_size(0);
+    let value = [b'a'; 60_000];
+    for number in 0..500 {
+        let key = format!("SCHILY.xattr.user.{number}");
+        archive
+            .append_pax_extensions([(key.as_str(), &value[..])])
+            .expect("in memory");
+        archive
+            .append_data(&mut header, name, std::io::empty())
+            .expect("in memory");
+    }
+    archive.into_inner().expect("in memory")
+}
+
 fn until_no_work_is_left(cluster: &Cluster) {
     until("the helpers and their cgroups are gone", || {
         let script =
@@ -110,6 +134,19 @@ fn copies_and_imports_run_in_confined_helpers_and_memory_counts_against_the_cont
     let _ = copy(8, "/memory/small").ok();
     let charged = on_node(cluster, SHARED_MEMORY, pid.trim()).ok();
     assert!(charged.trim().parse::<u64>().expect("a number") >= 8 << 20, "{charged}");
+    std::fs::write(
+        cluster.lab.srv("h1", "attributes.tar"),
+        directory_with_attributes("scratch"),
+    )
+    .expect("written");
+    let mut command = cluster.command("h1", &["--context", &editor.context, "cp", "-", &format!("{target}:/")]);
+    let archive = std::fs::File::open(cluster.lab.srv("h1", "attributes.tar")).expect("the archive exists");
+    let error = CommandOutput::of(&command.stdin(archive).output().expect("the CLI runs")).fails_with(1);
+    // Before Linux 6.6, a tmpfs has no such attributes.
+    assert!(
+        error.contains("of the container's memory") || error.contains("not supported"),
+        "{error}"
+    );
     let _ = copy(48, "/on-disk").ok();
     let _ = on_node(cluster, "test -s /proc/$1/root/on-disk", pid.trim()).ok();
 

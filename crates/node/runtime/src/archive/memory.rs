@@ -1,9 +1,10 @@
 //! Makes a container pay for the files that are copied to its memory-backed mounts, such as `/dev/shm`.
 //!
-//! A tmpfs charges the cgroup of the process that writes. Before the helper creates a file in one, it therefore asks the agent, which
+//! A tmpfs charges the cgroup of the process that writes. Before the helper changes one, it therefore asks the agent, which
 //! moves it into the container's cgroup. All other files are written outside, where their page cache cannot crowd out a small container.
 
-use std::os::fd::AsFd;
+use std::io;
+use std::os::fd::BorrowedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -34,17 +35,16 @@ pub(super) struct MemoryWrite {
 }
 
 impl MemoryWrite {
-    /// Describes a member of an archive that is extracted to `destination`, unless its `directory` is on a disk.
-    pub(super) fn of(member: &Member, directory: impl AsFd, destination: &Path) -> Result<Option<Self>, CopyError> {
-        let failed = |error| CopyError::io("stat", destination)(error);
-        let file_system = fstatfs(&directory).map_err(|errno| failed(errno.into()))?;
-        if !MEMORY_FILE_SYSTEMS.contains(&file_system.f_type) {
+    /// Describes a member of an archive that is extracted to `destination`, unless the `directory` that it changes is on a disk.
+    pub(super) fn of(member: &Member, directory: BorrowedFd<'_>, destination: &Path) -> io::Result<Option<Self>> {
+        if !MEMORY_FILE_SYSTEMS.contains(&fstatfs(directory)?.f_type) {
             return Ok(None);
         }
+        let attribute_bytes: usize = member.xattrs.iter().map(|(_, value)| value.len()).sum();
         Ok(Some(Self {
             path: format!("{}", destination.join(member.name()).display()),
-            bytes: member.size,
-            device: fstat(directory).map_err(|errno| failed(errno.into()))?.st_dev,
+            bytes: member.size.saturating_add(attribute_bytes as u64),
+            device: fstat(directory)?.st_dev,
         }))
     }
 }

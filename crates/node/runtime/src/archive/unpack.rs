@@ -2,7 +2,8 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{BufReader, Read};
+use std::io::{self, BufReader, Read};
+use std::os::fd::BorrowedFd;
 use std::path::Path;
 
 use gantry_archive::compression::decompress_any;
@@ -63,7 +64,7 @@ fn ids_of(view: &RootView, (user, group): &(String, Option<String>)) -> Result<O
         let file = File::from(Resolve::InRoot.open_regular(&view.root, Path::new(path)).ok()?);
         // The path may be a symlink to a file in /proc, whose size is 0 and which may block.
         let length = file.metadata().ok()?.len().min(users::FILE_LENGTH_MAX);
-        std::io::read_to_string(file.take(length)).ok()
+        io::read_to_string(file.take(length)).ok()
     };
     let [passwd, groups] = ["/etc/passwd", "/etc/group"].map(|path| read(path).unwrap_or_default());
     let found =
@@ -82,7 +83,10 @@ fn unpack(
     open_in_root(&view.root, dir, flags, Mode::empty()).map_err(|errno| CopyError::from_errno("open", dir, errno))?;
     let failed = |error| match error {
         ExtractError::Tar(error) => CopyError::Archive(error),
-        ExtractError::Member { member, source } => CopyError::io("write", &dir.join(member))(source),
+        ExtractError::Member { member, source } => match source.downcast::<ApiError>() {
+            Ok(refusal) => CopyError::Helper(refusal),
+            Err(source) => CopyError::io("write", &dir.join(member))(source),
+        },
     };
     let options = ExtractOptions {
         destination: dir.to_path_buf(),
@@ -105,7 +109,7 @@ fn unpack(
             let reason = format!(
                 "the container's user namespace lacks the IDs {uid}:{gid}; give the file a lower owner and group"
             );
-            CopyError::io("set the owner of", &dir.join(member.name()))(std::io::Error::other(reason))
+            CopyError::io("set the owner of", &dir.join(member.name()))(io::Error::other(reason))
         };
         let owner = view.to_host_ids(uid, gid).ok_or_else(unmapped)?;
         (member.uid, member.gid) = owner;
@@ -113,11 +117,11 @@ fn unpack(
         let has_attributes = matches!(member.kind, Kind::File | Kind::Directory);
         let is_kept = |name: &[u8]| has_attributes && (view.ranges.is_none() || name.starts_with(b"user."));
         member.xattrs.retain(|(name, _)| is_kept(name));
-        if let Some(directory) = extractor.directory_of(&member).map_err(failed)?
-            && let Some(write) = MemoryWrite::of(&member, &*directory, dir)?
-        {
-            agent.ask::<()>(&write)?;
-        }
+        let mut admit = |directory: BorrowedFd<'_>| match MemoryWrite::of(&member, directory, dir)? {
+            Some(write) => agent.ask::<()>(&write).map_err(io::Error::other),
+            None => Ok(()),
+        };
+        extractor.check_directories(&member, &mut admit).map_err(failed)?;
         extractor.extract(&member, &mut tar).map_err(failed)?;
     }
     extractor.finish().map(drop).map_err(failed)

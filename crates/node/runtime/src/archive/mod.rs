@@ -1,7 +1,7 @@
 //! Copies files into and out of a container as tar streams. Every lookup stays inside the container's root, whatever
 //! symlinks it contains and even if it changes concurrently.
 //!
-//! A running container is accessed through its init process, with all its mounts. The root of a stopped container is
+//! A running container is accessed through its init process, with its mounts except `/proc` and `/sys`. The root of a stopped container is
 //! assembled in a mount namespace that is private to the copying thread and destroyed with it.
 //!
 //! The agent only opens the root. A [helper](gantry_helper) reads and writes the files.

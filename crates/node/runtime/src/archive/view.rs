@@ -11,11 +11,15 @@ use nix::fcntl::{AT_FDCWD, OFlag, open};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::stat::Mode;
+use nix::sys::statfs::{PROC_SUPER_MAGIC, SYSFS_MAGIC, fstatfs};
 
 use super::CopyError;
 use crate::handle::require_record;
 use crate::prepare::{BindRecord, ROOT_FILE, RootRecord};
 use crate::{Handle, HandleError, State};
+
+/// Where a container has procfs and sysfs. Without host access, it can neither move those nor mount others.
+const KERNEL_MOUNTS: [&str; 2] = ["/proc", "/sys"];
 
 /// A container's root and the ID mapping of its files.
 pub(super) struct RootView {
@@ -105,9 +109,21 @@ fn open_dir(path: &Path) -> Result<OwnedFd, CopyError> {
     open(path, flags, Mode::empty()).map_err(|errno| CopyError::from_errno("open", path, errno))
 }
 
+/// Opens a copy of a running container's mounts, without the kernel's file systems. A helper has capabilities of the node, with which it
+/// could read what those hide from a user namespace, and change the owners and modes that all containers see in `/proc`.
 fn open_running(pid: u32, record: &RootRecord) -> Result<RootView, CopyError> {
+    let root = in_mount_namespace(pid, || {
+        unshare_mounts(Path::new("/"))?;
+        for target in KERNEL_MOUNTS.map(Path::new) {
+            let Ok(point) = open_dir(target) else { continue };
+            if fstatfs(&point).is_ok_and(|found| [PROC_SUPER_MAGIC, SYSFS_MAGIC].contains(&found.filesystem_type())) {
+                cover(&point, target)?;
+            }
+        }
+        clone_root(true)
+    })?;
     Ok(RootView {
-        root: open_dir(Path::new(&format!("/proc/{pid}/root")))?,
+        root,
         ranges: record.ranges.clone(),
     })
 }
@@ -123,6 +139,19 @@ fn detach(view: RootView) -> Result<RootView, CopyError> {
 
 /// Opens the root of a running container without its mounts.
 fn open_running_bare(pid: u32, record: &RootRecord) -> Result<RootView, CopyError> {
+    Ok(RootView {
+        root: in_mount_namespace(pid, || clone_root(false))?,
+        ranges: record.ranges.clone(),
+    })
+}
+
+fn clone_root(recursive: bool) -> Result<OwnedFd, CopyError> {
+    let root = Path::new("/");
+    clone_tree(AT_FDCWD, root, recursive).map_err(|errno| CopyError::from_errno("clone the mount of", root, errno))
+}
+
+/// Runs `operation` in the mount namespace of a process. After an error the thread is still there, and must end.
+fn in_mount_namespace(pid: u32, operation: impl FnOnce() -> Result<OwnedFd, CopyError>) -> Result<OwnedFd, CopyError> {
     let path = format!("/proc/{pid}/ns/mnt");
     let failed = |operation| move |errno| CopyError::from_errno(operation, Path::new("/"), errno);
     let open_namespace = |path: &str| open(path, OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty());
@@ -132,27 +161,30 @@ fn open_running_bare(pid: u32, record: &RootRecord) -> Result<RootView, CopyErro
     unshare(CloneFlags::CLONE_FS)
         .and_then(|()| setns(&namespace, CloneFlags::CLONE_NEWNS))
         .map_err(failed("enter the mount namespace of"))?;
-    let root = clone_tree(AT_FDCWD, Path::new("/"), false).map_err(failed("clone the mount of"))?;
+    let root = operation()?;
     // Files are opened through /proc, which must be the host's.
     setns(&own, CloneFlags::CLONE_NEWNS).map_err(failed("leave the mount namespace of"))?;
-    Ok(RootView {
-        root,
-        ranges: record.ranges.clone(),
-    })
+    Ok(root)
+}
+
+/// Gives this thread a copy of its mount namespace that propagates nothing. `object` is for messages.
+fn unshare_mounts(object: &Path) -> Result<(), CopyError> {
+    let failed = |operation| move |errno| CopyError::from_errno(operation, object, errno);
+    unshare(CloneFlags::CLONE_NEWNS).map_err(failed("create a mount namespace for"))?;
+    let private = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
+    mount(None::<&str>, "/", None::<&str>, private, None::<&str>).map_err(failed("stop propagation for"))
+}
+
+fn open_layers(record: &RootRecord) -> Result<Vec<OwnedFd>, CopyError> {
+    record.lower.iter().map(|layer| open_dir(layer)).collect()
 }
 
 /// Mounts the container's layers, and optionally its bind mounts, in a namespace private to this thread.
 fn assemble(record: &RootRecord, with_mounts: bool) -> Result<RootView, CopyError> {
     let point = record.mount_point.as_path();
     let failed = |operation| move |errno| CopyError::from_errno(operation, point, errno);
-    unshare(CloneFlags::CLONE_NEWNS).map_err(failed("create a mount namespace for"))?;
-    let private = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
-    mount(None::<&str>, "/", None::<&str>, private, None::<&str>).map_err(failed("stop propagation for"))?;
-    let lower = record
-        .lower
-        .iter()
-        .map(|layer| open_dir(layer))
-        .collect::<Result<Vec<_>, _>>()?;
+    unshare_mounts(point)?;
+    let lower = open_layers(record)?;
     let upper = open_dir(&record.writable.join("upper"))?;
     let work = open_dir(&record.writable.join("work"))?;
     mount_overlay(point, &lower, Some([&upper, &work]), MsFlags::empty()).map_err(failed("mount the root at"))?;
@@ -216,9 +248,14 @@ fn mask_tmpfs_targets(root: &OwnedFd, record: &RootRecord) -> Result<(), CopyErr
         let (Ok(mount_point), false) = (opened, record.tmpfs_targets.iter().any(|other| is_covered(&other))) else {
             continue;
         };
-        let cover = FsContext::open("tmpfs").and_then(|context| context.mount(attribute::READ_ONLY));
-        let covered = cover.and_then(|cover| attach(&cover, &mount_point));
-        covered.map_err(|errno| CopyError::from_errno("mask", target, errno))?;
+        cover(&mount_point, target)?;
     }
     Ok(())
+}
+
+/// Mounts an empty read-only file system on `point`, whose path is `target`.
+fn cover(point: &OwnedFd, target: &Path) -> Result<(), CopyError> {
+    let empty = FsContext::open("tmpfs").and_then(|context| context.mount(attribute::READ_ONLY));
+    let covered = empty.and_then(|empty| attach(&empty, point));
+    covered.map_err(|errno| CopyError::from_errno("mask", target, errno))
 }

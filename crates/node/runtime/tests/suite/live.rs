@@ -333,8 +333,10 @@ fn assert_copy_round_trip(handle: &Handle) {
     let has = |path: &str| exported.iter().any(|entry| entry.trim_start_matches("./") == path);
     assert!(has("tmp/in/file") && has("proc") && has("dev"), "{exported:?}");
     assert!(!has("proc/self") && !has("dev/null"), "mounts are not exported");
-    let missing = handle.copy_out(&Helpers::default(), Path::new("/nope"), Vec::new());
-    assert_eq!(missing.expect_err("it is missing").code(), ErrorCode::NotFound);
+    for path in ["/nope", "/proc/1", "/sys/kernel"] {
+        let missing = handle.copy_out(&Helpers::default(), Path::new(path), Vec::new());
+        assert_eq!(missing.expect_err(path).code(), ErrorCode::NotFound);
+    }
     let not_a_directory = handle.copy_in(
         &Helpers::default(),
         Path::new("/etc/passwd"),

@@ -2,11 +2,19 @@
 
 use std::io;
 
-use gantry_helper::Kind;
+use gantry_helper::{Handler, Kind};
 
 use crate::host::helper::run_helper;
+use crate::host::tree_copy::CopyTree;
 use crate::host::worker;
 use crate::moves::repository_process;
+
+const IMAGE_JOBS: [&[Handler]; 4] = [
+    gantry_image_store::JOBS,
+    gantry_build::JOBS,
+    gantry_runtime::LAYER_JOBS,
+    &[Handler::of::<CopyTree>()],
+];
 
 /// Runs this process, which an agent has started, as the worker or the helper that `job` names.
 ///
@@ -14,7 +22,7 @@ use crate::moves::repository_process;
 /// Fails if the job is unknown, the process cannot be confined, or the agent has closed its socket.
 pub fn run_worker(job: &str) -> io::Result<()> {
     match Kind::from_name(job) {
-        Some(kind @ Kind::Images) => run_helper(kind, &[gantry_image_store::JOBS, gantry_build::JOBS].concat()),
+        Some(kind @ Kind::Images) => run_helper(kind, &IMAGE_JOBS.concat()),
         Some(kind @ Kind::Copy) => run_helper(kind, gantry_runtime::COPY_JOBS),
         Some(kind @ Kind::Repository) => run_helper(kind, repository_process::jobs::JOBS),
         None => worker::run_worker(job),

@@ -616,6 +616,10 @@ impl Images for NodeImages {
         Ok(ready)
     }
 
+    fn helpers(&self, namespace: &gantry_model::Name) -> gantry_helper::Helpers {
+        self.store.helpers().for_namespace(Some(namespace.clone()))
+    }
+
     async fn flush(&self, image: ReadyImage) {
         // All layers are on one file system.
         if let Some(layer) = image.layers.into_iter().next()

@@ -27,6 +27,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use gantry_datapath::{Connections, Drift, ListeningPorts, LocalAttachment, LocalPort, NetworkProblems, TunnelStatus};
+use gantry_helper::Helpers;
 use gantry_image_store::ImageConfig;
 use gantry_lifecycle::{Attempt, Failure, RecoveredContainer};
 use gantry_model::container::AnonymousVolume;
@@ -384,6 +385,11 @@ pub trait Images: Send + Sync + 'static {
     /// Ensures that a container's image is ready, fetching it from another node if necessary. `namespace` is the one that uses
     /// the image, or empty. Dropping the future cancels it.
     async fn ensure(&self, namespace: &str, container: &ContainerSpec) -> Result<ReadyImage, Failure>;
+
+    /// Returns the helpers that work on the files of images for a namespace.
+    fn helpers(&self, _namespace: &Name) -> Helpers {
+        Helpers::default()
+    }
 
     /// Waits until the kernel has written the files of an image to disk. A failure is only logged, because the image is usable anyway.
     async fn flush(&self, image: ReadyImage);

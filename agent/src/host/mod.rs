@@ -11,6 +11,7 @@ pub(crate) mod interfaces;
 pub(crate) mod resolv_conf;
 pub(crate) mod socket_file;
 mod threads;
+pub(crate) mod tree_copy;
 pub(crate) mod worker;
 
 pub(crate) use chunk_reader::ChunkReader;

@@ -626,10 +626,11 @@ async fn populate_volumes(shared: &Shared, namespace: &Name, content: &Content) 
         .volumes
         .mount_image(content.image.layers.clone(), None)
         .await?;
+    let helpers = shared.drivers.images.helpers(namespace);
     blocking_in_turn("populate", namespace.as_str(), move || match &image {
         ReadySource::Volume { path: root, .. } => fillable
             .iter()
-            .try_for_each(|(target, volume)| volumes::image::populate(root, target, volume)),
+            .try_for_each(|(target, volume)| volumes::image::populate(&helpers, root, target, volume)),
         ReadySource::Bind { .. } | ReadySource::Tmpfs { .. } => Ok(()),
     })
     .await

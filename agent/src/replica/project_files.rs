@@ -7,7 +7,7 @@ use std::fs::{self, File, Metadata};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use gantry_archive::{CopyMode, copy_tree};
+use gantry_helper::Helpers;
 use gantry_lifecycle::Failure;
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::container::LABEL_SEEDED;
@@ -16,13 +16,12 @@ use gantry_model::spec::{
 };
 use gantry_model::{Name, ReplicaId};
 use gantry_sys::path::{Kind, Resolve, ensure_in_root};
-use gantry_sys::tree::{remove_all, walk};
+use gantry_sys::tree::remove_all;
 use nix::fcntl::OFlag;
-use nix::sys::stat::{UtimensatFlags, utimensat};
-use nix::sys::time::TimeSpec;
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
 
 use crate::drivers::{ReadyImage, volumes};
+use crate::host::tree_copy::CopyTree;
 use crate::host::{blocking, blocking_in_turn};
 use crate::node::context::Shared;
 
@@ -177,8 +176,9 @@ async fn install(
     let source = layer.clone();
     let destination = destination.to_path_buf();
     let owner = namespace.to_string();
+    let helpers = shared.drivers.images.helpers(namespace);
     let copied = blocking_in_turn("project files", &owner, move || {
-        copy_atomically(&source, &destination, id)
+        copy_atomically(&helpers, &source, &destination, id)
     })
     .await;
     copied.map_err(|error| Failure {
@@ -187,7 +187,7 @@ async fn install(
     })
 }
 
-fn copy_atomically(layer: &Path, destination: &Path, id: ReplicaId) -> io::Result<()> {
+fn copy_atomically(helpers: &Helpers, layer: &Path, destination: &Path, id: ReplicaId) -> io::Result<()> {
     let content = fs::symlink_metadata(layer.join(PROJECT_CONTENT))?;
     if !content.is_file() && !content.is_dir() {
         return Err(io::Error::other("it is neither a file nor a directory"));
@@ -198,8 +198,8 @@ fn copy_atomically(layer: &Path, destination: &Path, id: ReplicaId) -> io::Resul
         remove_all(&staging)?;
     }
     fs::create_dir_all(&staging)?;
-    let published = copy_tree(layer, &staging, CopyMode::Copy)
-        .and_then(|()| set_missing_times(&staging))
+    let published = CopyTree::WithMissingTimes
+        .copy(helpers, layer, &staging)
         .and_then(|()| publish(&staging.join(PROJECT_CONTENT), destination));
     published.and(remove_all(&staging))
 }
@@ -216,17 +216,6 @@ fn publish(copy: &Path, destination: &Path) -> io::Result<()> {
         Ok(()) | Err(rustix::io::Errno::EXIST) => Ok(()),
         Err(errno) => Err(errno.into()),
     }
-}
-
-/// Gives shipped files, which have no modification time, the current one: web servers derive ETags from it.
-fn set_missing_times(directory: &Path) -> io::Result<()> {
-    let now = TimeSpec::UTIME_NOW;
-    walk(File::open(directory)?, |entry| {
-        if entry.status.st_mtime == 0 {
-            utimensat(entry.parent, entry.name, &now, &now, UtimensatFlags::NoFollowSymlink)?;
-        }
-        Ok(())
-    })
 }
 
 /// Creates the subdirectories of a seeded volume that were added to the manifest after it was seeded.

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use gantry_archive::{CopyMode, copy_tree};
+use gantry_helper::Helpers;
 use gantry_lifecycle::Failure;
 use gantry_sys::mount::mount_overlay;
 use gantry_sys::path::{Resolve, open_subpath, proc_path};
@@ -18,6 +18,7 @@ use nix::sys::stat::fstat;
 use super::device::Mounts;
 use super::{io_failure, permanent_failure};
 use crate::drivers::ReadySource;
+use crate::host::tree_copy::CopyTree;
 
 /// The name of a named volume cannot start with a dot.
 const MOUNT_NAME: &str = ".image";
@@ -58,7 +59,7 @@ fn mount_layers(layers: &[PathBuf], point: &Path) -> io::Result<()> {
 
 /// Copies the directory `target` of the image mounted at `root` into a volume, if that is empty. Takes the same lock as the
 /// shim does for this purpose.
-pub(crate) fn populate(root: &Path, target: &str, volume: &Path) -> Result<(), Failure> {
+pub(crate) fn populate(helpers: &Helpers, root: &Path, target: &str, volume: &Path) -> Result<(), Failure> {
     let copy = || -> io::Result<()> {
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;
         let source = match Resolve::InRoot.open(File::open(root)?, Path::new(target), flags) {
@@ -66,10 +67,8 @@ pub(crate) fn populate(root: &Path, target: &str, volume: &Path) -> Result<(), F
             opened => File::from(opened?),
         };
         let lock = Flock::lock(File::open(volume)?, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?;
-        // Both paths end in a symlink, which `copy_tree` would not follow.
-        let from = proc_path(&source).join(".");
         gantry_sys::populate::populate(lock.as_fd(), &fstat(&source)?, |staging| {
-            copy_tree(&from, &proc_path(staging).join("."), CopyMode::Copy)
+            CopyTree::Exact.copy(helpers, &proc_path(&source), &proc_path(staging))
         })
     };
     copy().map_err(|error| io_failure("populate volume", volume, &error))

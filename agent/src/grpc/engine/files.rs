@@ -14,7 +14,6 @@ use tonic::Streaming;
 use super::super::chunks::{receive_bytes, send_bytes};
 use super::super::permits::Permit;
 use super::super::{NodeService, ResponseStream, Target, first_message, namespace_of, no_start};
-use crate::drivers::handle_error::to_api_error;
 use crate::host::{ChunkReader, blocking, blocking_in_turn};
 
 /// Concurrent copies of one namespace. Each occupies a thread of the agent's blocking pool for as long as its client stalls.
@@ -158,13 +157,13 @@ pub(super) async fn diff(service: &NodeService, container: &str) -> Result<DiffC
     let _permit = admit(service, container)?;
     let target = service.target(container).await?;
     let handle = handle(service, &target).await?;
-    let id = target.id;
+    let helpers = target.helpers();
     let namespace = namespace_of(container).unwrap_or_default();
-    let changes = blocking_in_turn("diff", namespace, move || handle.changes())
+    let changes = blocking_in_turn("diff", namespace, move || handle.changes(&helpers))
         .await
-        .map_err(|error| to_api_error(id, &error))?;
+        .map_err(|error| copy_error(&target.name, error))?;
     let change = |change: gantry_runtime::FileChange| FileChange {
-        path: change.path.display().to_string(),
+        path: change.path,
         kind: match change.kind {
             ChangeKind::Added => FileChangeKind::Added,
             ChangeKind::Changed => FileChangeKind::Changed,

@@ -26,12 +26,14 @@ impl Destination {
         path_of(grant).join(&self.target)
     }
 
+    /// Returns the paths of the similar layers in a helper.
+    pub(crate) fn similar(&self, grant: &File) -> impl Iterator<Item = PathBuf> {
+        self.similar.iter().map(move |layer| path_of(grant).join(layer))
+    }
+
     /// Opens those similar layers that still exist.
     pub(crate) fn open_similar(&self, grant: &File) -> Vec<OwnedFd> {
-        let opened = self
-            .similar
-            .iter()
-            .flat_map(|layer| File::open(path_of(grant).join(layer)));
+        let opened = self.similar(grant).flat_map(File::open);
         opened.map(OwnedFd::from).collect()
     }
 }

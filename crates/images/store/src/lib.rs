@@ -100,4 +100,7 @@ pub const JOBS: &[Handler] = &[
     Handler::of::<import::StageRootfs>(),
     Handler::of::<load::StageArchive>(),
     Handler::of::<flatten::Flatten>(),
+    Handler::of::<delta::MakeDelta>(),
+    Handler::of::<lower_dirs::InheritDirectories>(),
+    Handler::of::<rebase::LinkFiles>(),
 ];

@@ -3,10 +3,13 @@
 //! Layers are immutable, so the new directory hard-links the files instead of copying them.
 
 use gantry_archive::{CopyMode, copy_tree};
-use gantry_model::Digest;
+use gantry_helper::{Job, Session};
+use gantry_model::{ApiError, Digest};
+use serde::{Deserialize, Serialize};
 
 use crate::document::Manifest;
 use crate::error::{ImageError, Result};
+use crate::jobs::Destination;
 use crate::layer_record::{LayerRecord, chain_id};
 use crate::layers::{LayerPlan, plan};
 use crate::lease::{GcNode, Lease};
@@ -28,7 +31,8 @@ impl Store {
             let from = self.blobs.layer_path(layer);
             let workspace = self.workspace();
             let dir = workspace.create_subdir("layer")?;
-            copy_tree(&from, &dir, CopyMode::Link).map_err(ImageError::io("link the files of", &from))?;
+            let (destination, root) = self.destination(&dir, &[from])?;
+            self.run_job(&LinkFiles(destination), [root])?;
             let record = LayerRecord { parent, ..record };
             self.blobs.install_layer(&dir, chain, &record, &self.boot_id)?;
         }
@@ -67,5 +71,24 @@ impl Store {
         lease.retain(GcNode::Layer(chain))?;
         self.seal_before_use(chain)?;
         Ok(chain)
+    }
+}
+
+/// Fills a destination with hard links to the files of its one similar layer. The grant is that of the destination.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct LinkFiles(Destination);
+
+impl Job for LinkFiles {
+    const NAME: &'static str = "link files";
+    type Output = ();
+
+    fn run(self, session: &mut Session) -> std::result::Result<(), ApiError> {
+        let root = session.next_grant()?;
+        let target = self.0.target(&root);
+        let linked = self
+            .0
+            .similar(&root)
+            .try_for_each(|layer| copy_tree(&layer, &target, CopyMode::Link));
+        Ok(linked.map_err(ImageError::io("link the files of", "a layer"))?)
     }
 }

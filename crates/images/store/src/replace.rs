@@ -15,7 +15,6 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use gantry_archive::inherit_directories;
 use gantry_helper::Grant;
 use gantry_model::{Digest, DurationMs};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -132,8 +131,7 @@ impl Store {
             .rev()
             .map(|(chain, _)| self.blobs.layer_path(*chain))
             .collect();
-        inherit_directories(&copy.path, &lower, "")
-            .map_err(ImageError::io("set the attributes of directories in", &copy.path))?;
+        self.inherit_directories(&copy.path, &lower, String::new())?;
         if record.is_assembled {
             self.sync_file_system()?;
         } else {

@@ -13,7 +13,6 @@
 mod apparmor;
 mod archive;
 mod capability;
-mod changes;
 mod devices;
 mod embed;
 mod error;
@@ -36,9 +35,8 @@ mod shimless;
 mod sysctl;
 pub mod termination;
 
-pub use archive::{COPY_JOBS, CopyError, CopyInOptions, PathStat};
+pub use archive::{COPY_JOBS, ChangeKind, CopyError, CopyInOptions, FileChange, LAYER_JOBS, PathStat};
 pub use capability::bit as capability_bit;
-pub use changes::{ChangeKind, FileChange};
 pub use embed::{install_shim, install_verified_shim};
 pub use error::{HandleError, LaunchError};
 pub use exec::{ExecSession, ExecSpec, ExecStreams};

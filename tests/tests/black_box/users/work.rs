@@ -148,6 +148,12 @@ fn copies_and_imports_run_in_confined_helpers_and_memory_counts_against_the_cont
         "{error}"
     );
     let _ = copy(48, "/on-disk").ok();
+    assert!(
+        editor
+            .run(&format!("container diff {target}"))
+            .ok()
+            .contains("A /on-disk\n")
+    );
     let _ = on_node(cluster, "test -s /proc/$1/root/on-disk", pid.trim()).ok();
 
     let copying = start_stalled(cluster, &format!("--context {} cp - {target}:/", editor.context));

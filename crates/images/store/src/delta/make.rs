@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 
 use gantry_archive::{TarError, TarReader};
+use gantry_helper::{Grant, Job, Session};
 use gantry_image_spec::{Descriptor, Hasher};
-use gantry_model::Digest;
+use gantry_model::{ApiError, Digest};
+use serde::{Deserialize, Serialize};
 
 use super::{BLOCK_BYTES_MAX, BLOCKS_MAX, BlockKey, Instruction, header};
 use crate::blobs::StageWriter;
@@ -14,6 +16,7 @@ use crate::error::{ImageError, Result};
 use crate::lease::GcNode;
 use crate::limits::Limits;
 use crate::pipeline::with_decompressed;
+use crate::staging::{StagedFile, StagingArea, StagingWriter};
 use crate::store::Store;
 
 /// The default of zstd, which is about as dense as gzip's.
@@ -42,7 +45,7 @@ impl Store {
                 return Ok(delta.clone());
             }
         }
-        let delta = self.write_delta(blob, &blocks.iter().copied().collect())?;
+        let delta = self.write_delta(blob, blocks)?;
         self.remember_delta(request, delta.clone())?;
         Ok(delta)
     }
@@ -59,26 +62,55 @@ impl Store {
         Ok(())
     }
 
-    fn write_delta(&self, blob: Digest, blocks: &BTreeSet<BlockKey>) -> Result<Option<Descriptor>> {
-        let compressed = self.blobs.open_blob(blob)?;
-        let size = self.blobs.size(blob);
+    fn write_delta(&self, blob: Digest, blocks: &[BlockKey]) -> Result<Option<Descriptor>> {
+        let job = MakeDelta {
+            blob,
+            blob_bytes: self.blobs.size(blob),
+            blocks: blocks.iter().map(|block| block.0).collect(),
+        };
+        let staging = StagingArea::new(self);
+        let grants = [Grant::descriptor(self.blobs.open_blob(blob)?), staging.grant()?];
+        let Some(delta) = self.run_job(&job, grants)? else {
+            return Ok(None);
+        };
+        let staged = staging.take(&delta)?;
+        self.blobs.publish(&staged)?;
+        Ok(Some(Descriptor::new("", staged.digest, staged.size)))
+    }
+}
+
+/// Writes a delta, unless that is too large to be useful. The grants are the layer's blob, and a staging area.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct MakeDelta {
+    blob: Digest,
+    blob_bytes: Option<u64>,
+    /// The keys of the blocks that the receiver has.
+    blocks: Vec<u64>,
+}
+
+impl Job for MakeDelta {
+    const NAME: &'static str = "make delta";
+    type Output = Option<StagedFile>;
+
+    fn run(self, session: &mut Session) -> std::result::Result<Option<StagedFile>, ApiError> {
+        let compressed = session.next_grant()?;
+        let mut staging = StagingWriter::new(session.next_grant()?);
+        let blocks = self.blocks.into_iter().map(BlockKey).collect();
         let mut file = BoundedFile {
-            file: self.blobs.stage_writer()?,
-            room: size.map(|size| size / 2),
+            file: staging.create()?,
+            room: self.blob_bytes.map(|bytes| bytes / 2),
         };
         let encoded = with_decompressed(compressed, |plain| {
-            file.write_all(&header(blob))?;
+            file.write_all(&header(self.blob))?;
             let mut encoder = zstd::Encoder::new(&mut file, ZSTD_LEVEL)?;
-            encode(plain, Limits::layer(size), blocks, &mut encoder)?;
+            encode(plain, Limits::layer(self.blob_bytes), &blocks, &mut encoder)?;
             encoder.finish().map(drop)
         });
         if file.room.is_none() {
             return Ok(None);
         }
-        encoded.map_err(ImageError::io("make a delta of", self.blobs.path(blob)))?;
-        let staged = file.file.finish()?;
-        self.blobs.publish(&staged)?;
-        Ok(Some(Descriptor::new("", staged.digest, staged.size)))
+        encoded.map_err(ImageError::io("make a delta of", format!("blob {}", self.blob)))?;
+        Ok(Some(staging.keep(file.file.finish()?)))
     }
 }
 

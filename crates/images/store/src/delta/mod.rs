@@ -24,6 +24,7 @@ use std::io::{self, Read, Write};
 use gantry_model::Digest;
 
 pub use apply::DeltaBase;
+pub(crate) use make::MakeDelta;
 
 #[cfg(doc)]
 use crate::Store;

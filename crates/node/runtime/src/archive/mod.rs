@@ -9,6 +9,7 @@
 //! Owners in the streams are container IDs. Out of scope: extended attributes, except for file capabilities, which are
 //! copied out.
 
+mod changes;
 mod memory;
 mod pack;
 mod unpack;
@@ -22,6 +23,8 @@ use gantry_helper::{Call, CallError, Grant, Handler, Helper, Helpers, Kind, Setu
 use gantry_model::{ApiError, ErrorCode};
 use serde::{Deserialize, Serialize};
 
+use self::changes::ListChanges;
+pub use self::changes::{ChangeKind, FileChange};
 use self::memory::MemoryWrites;
 use self::pack::Pack;
 use self::unpack::Unpack;
@@ -32,6 +35,9 @@ use crate::{Handle, HandleError};
 
 /// The jobs of a helper of [`Kind::Copy`].
 pub const COPY_JOBS: &[Handler] = &[Handler::of::<Pack>(), Handler::of::<Unpack>()];
+
+/// The jobs for a helper of [`Kind::Images`], which alone can see the opaque directories of a layer.
+pub const LAYER_JOBS: &[Handler] = &[Handler::of::<ListChanges>()];
 
 /// An error from copying files.
 #[derive(Debug, thiserror::Error)]

@@ -175,6 +175,30 @@ fn unshare_mounts(object: &Path) -> Result<(), CopyError> {
     mount(None::<&str>, "/", None::<&str>, private, None::<&str>).map_err(failed("stop propagation for"))
 }
 
+/// Mounts the layers of a container's image read-only, in a namespace private to this thread.
+fn assemble_image(record: &RootRecord) -> Result<RootView, CopyError> {
+    let point = record.mount_point.as_path();
+    unshare_mounts(point)?;
+    let mut lower = open_layers(record)?;
+    // Overlayfs does not accept a single layer, so an empty one is the lowest.
+    if lower.len() == 1 {
+        cover(&open_dir(point)?, point)?;
+        lower.push(open_dir(point)?);
+    }
+    let mounted = mount_overlay(point, &lower, None, MsFlags::MS_RDONLY);
+    mounted.map_err(|errno| CopyError::from_errno("mount the image at", point, errno))?;
+    Ok(RootView {
+        root: open_dir(point)?,
+        ranges: None,
+    })
+}
+
+/// Opens the files of a container's image, without the container's changes.
+pub(super) fn open_image(record: &RootRecord) -> Result<OwnedFd, CopyError> {
+    let opened = std::thread::scope(|scope| scope.spawn(|| detach(assemble_image(record)?)).join());
+    Ok(opened.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?.root)
+}
+
 fn open_layers(record: &RootRecord) -> Result<Vec<OwnedFd>, CopyError> {
     record.lower.iter().map(|layer| open_dir(layer)).collect()
 }

@@ -216,11 +216,8 @@ fn changes_are_reported_as_added_changed_or_deleted() {
         ("/new", ChangeKind::Added),
     ];
     let list_changes = |handle: &Handle| -> Vec<(String, ChangeKind)> {
-        let changes = handle.changes().expect("changes");
-        changes
-            .into_iter()
-            .map(|change| (change.path.display().to_string(), change.kind))
-            .collect()
+        let changes = handle.changes(&Helpers::default()).expect("changes");
+        changes.into_iter().map(|change| (change.path, change.kind)).collect()
     };
     let expected: Vec<(String, ChangeKind)> = expected
         .iter()
@@ -355,16 +352,16 @@ fn copy_works_before_the_first_start() {
     let lab = Lab::script("cat /tmp/in/file /data/from-image");
     lab.prepare_root().expect("prepares the root");
     lab.prepare_root().expect("prepares the root again");
-    assert_eq!(lab.open().changes().expect("compares"), []);
+    assert_eq!(lab.open().changes(&Helpers::default()).expect("compares"), []);
     assert_copy_round_trip(&lab.open());
-    let changed: Vec<PathBuf> = lab
+    let changed: Vec<String> = lab
         .open()
-        .changes()
+        .changes(&Helpers::default())
         .expect("compares")
         .into_iter()
         .map(|change| change.path)
         .collect();
-    assert!(changed.contains(&PathBuf::from("/tmp/in/file")), "{changed:?}");
+    assert!(changed.iter().any(|path| path == "/tmp/in/file"), "{changed:?}");
     let groups = lab.cgroup_file("pids/pids.max", "pids.max");
     assert!(!groups.exists(), "no cgroup exists before the first start");
     assert_eq!(

@@ -1,42 +1,45 @@
-//! Lists a container's file system changes by comparing its writable layer with the lower layers.
+//! Lists a container's file system changes by comparing its writable layer with its image, in a helper.
 //!
 //! Overlayfs records deletions in the upper layer: a 0/0 character device (whiteout) hides a file, and an opaque
 //! attribute on a directory hides all its lower contents (`Documentation/filesystems/overlayfs.rst`).
 
-use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::fs::{self, File, Metadata};
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use gantry_archive::XATTR_OPAQUE;
+use gantry_helper::{Call, Grant, Helpers, Job, Session};
+use gantry_model::ApiError;
 use gantry_sys::Errno;
 use gantry_sys::path::{Resolve, proc_path, xattr_equals};
 use gantry_sys::tree::{Entry, Visit, check_path_length, file_type, names, open_directory, walk};
 use nix::fcntl::OFlag;
-use nix::sys::stat::SFlag;
+use nix::sys::stat::{FileStat, SFlag, fstat};
+use serde::{Deserialize, Serialize};
 
+use super::CopyError;
+use super::view::open_image;
+use crate::Handle;
 use crate::handle::require_record;
 use crate::prepare::{ROOT_FILE, RootRecord};
-use crate::{Handle, HandleError};
 
-/// Maximum estimated memory of a list of changes: about 200,000 of them.
+/// Maximum estimated memory of a list of changes, which the agent holds too: about 200,000 of them.
 const CHANGES_BYTES_MAX: usize = 32 << 20;
 /// Estimated memory per change, apart from its path.
 const CHANGE_BYTES: usize = 64;
 
 /// A changed path.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileChange {
-    /// Absolute path inside the container.
-    pub path: PathBuf,
+    /// Absolute path inside the container, for display.
+    pub path: String,
     /// The kind of change.
     pub kind: ChangeKind,
 }
 
 /// The kind of change to a path.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChangeKind {
     /// The path is not in the image.
     Added,
@@ -52,37 +55,68 @@ impl Handle {
     ///
     /// # Errors
     /// Fails if a layer cannot be read, or if there are too many changes.
-    pub fn changes(&self) -> Result<Vec<FileChange>, HandleError> {
+    pub fn changes(&self, helpers: &Helpers) -> Result<Vec<FileChange>, CopyError> {
         let record: RootRecord = require_record(&self.bundle, ROOT_FILE)?;
-        let upper = record.writable.join("upper");
-        let mut comparison = Comparison {
-            record: &record,
-            found: Vec::new(),
-            found_bytes: 0,
+        let upper = Grant::read_only_directory(&record.writable.join("upper"));
+        let upper = upper.map_err(CopyError::io("open", Path::new("/")))?;
+        let image = Grant::descriptor(open_image(&record)?);
+        let job = ListChanges {
+            targets: record.targets,
         };
-        let compared = File::open(&upper).and_then(|root| walk(root, |entry| comparison.entry(entry)));
-        compared.map_err(HandleError::io("compare", &upper))?;
-        let mut found = comparison.found;
-        found.sort_by(|left, right| left.path.cmp(&right.path));
-        Ok(found)
+        Ok(helpers.run(&job, Call::with([upper, image]))?)
     }
 }
 
-struct Comparison<'a> {
-    record: &'a RootRecord,
-    found: Vec<FileChange>,
-    found_bytes: usize,
+/// The job of [`Handle::changes`]. The grants are the writable layer, and the root of the image.
+#[derive(Serialize, Deserialize)]
+pub(super) struct ListChanges {
+    /// The container's mount points.
+    targets: Vec<PathBuf>,
 }
 
-fn is_whiteout(metadata: &Metadata) -> bool {
-    metadata.file_type().is_char_device() && metadata.rdev() == 0
+impl Job for ListChanges {
+    const NAME: &'static str = "list changes";
+    const OUTPUT_BYTES_MAX: usize = CHANGES_BYTES_MAX;
+    type Output = Vec<FileChange>;
+
+    fn run(self, session: &mut Session) -> Result<Vec<FileChange>, ApiError> {
+        let upper = session.next_grant()?;
+        let mut comparison = Comparison {
+            image: session.next_grant()?,
+            targets: self.targets,
+            found: Vec::new(),
+            found_bytes: 0,
+        };
+        let compared = File::open(proc_path(&upper)).and_then(|root| walk(root, |entry| comparison.entry(entry)));
+        compared.map_err(|error| CopyError::io("compare", Path::new("/"))(error).into_api_error(""))?;
+        let mut found = comparison.found;
+        found.sort_by(|left, right| left.path.cmp(&right.path));
+        let shown = |change: Change| FileChange {
+            path: change.path.display().to_string(),
+            kind: change.kind,
+        };
+        Ok(found.into_iter().map(shown).collect())
+    }
+}
+
+/// A [`FileChange`] with the bytes of its path.
+struct Change {
+    path: PathBuf,
+    kind: ChangeKind,
+}
+
+struct Comparison {
+    image: File,
+    targets: Vec<PathBuf>,
+    found: Vec<Change>,
+    found_bytes: usize,
 }
 
 fn is_opaque(dir: &Path) -> bool {
     xattr_equals(dir, XATTR_OPAQUE, b"y")
 }
 
-impl Comparison<'_> {
+impl Comparison {
     /// Compares one entry of the upper layer. A directory is compared after its contents.
     fn entry(&mut self, entry: &Entry<'_>) -> io::Result<()> {
         let path = &Path::new("/").join(entry.path);
@@ -99,7 +133,7 @@ impl Comparison<'_> {
         };
         let in_image = self.in_image(path);
         // The path was created only as a mount point.
-        if is_empty && in_image.is_none() && self.record.targets.contains(path) {
+        if is_empty && in_image.is_none() && self.targets.contains(path) {
             return Ok(());
         }
         let has_changes_below = self.found.last().is_some_and(|change| change.path.starts_with(path));
@@ -107,8 +141,10 @@ impl Comparison<'_> {
             None if is_dir && !has_changes_below && self.leads_to_mount(path) => {}
             None => self.add(path, ChangeKind::Added)?,
             // The directory was copied up only to create a mount point below it, which is not a user-visible change.
-            Some(image) if is_dir && image.is_dir() && !has_changes_below && self.leads_to_mount(path) => {
-                if (status.st_mode, status.st_uid, status.st_gid) != (image.mode(), image.uid(), image.gid()) {
+            Some(image)
+                if is_dir && file_type(&image) == SFlag::S_IFDIR && !has_changes_below && self.leads_to_mount(path) =>
+            {
+                if (status.st_mode, status.st_uid, status.st_gid) != (image.st_mode, image.st_uid, image.st_gid) {
                     self.add(path, ChangeKind::Changed)?;
                 }
             }
@@ -141,53 +177,28 @@ impl Comparison<'_> {
                 "too many changes to list; export the container instead",
             ));
         }
-        self.found.push(FileChange {
+        self.found.push(Change {
             path: path.to_path_buf(),
             kind,
         });
         Ok(())
     }
 
-    /// Returns the metadata of a path in the merged lower layers.
-    fn in_image(&self, path: &Path) -> Option<Metadata> {
-        'layers: for layer in &self.record.lower {
-            let mut current = layer.clone();
-            let mut is_opaque_above = false;
-            let mut found = fs::symlink_metadata(&current).ok();
-            // Descend only into directories, so that a symlink in the image cannot lead to the host.
-            for part in path.components().filter(|part| matches!(part, Component::Normal(_))) {
-                if found.as_ref().is_some_and(|metadata| !metadata.is_dir()) {
-                    return None;
-                }
-                is_opaque_above |= is_opaque(&current);
-                current.push(part);
-                found = fs::symlink_metadata(&current).ok();
-                match &found {
-                    Some(metadata) if is_whiteout(metadata) => return None,
-                    Some(_) => {}
-                    None if is_opaque_above => return None,
-                    None => continue 'layers,
-                }
-            }
-            return found;
-        }
-        None
+    /// Returns the status of a path in the image, if only directories lead to it.
+    fn in_image(&self, path: &Path) -> Option<FileStat> {
+        let found = Resolve::NoSymlinks.open(&self.image, path, OFlag::O_PATH | OFlag::O_NOFOLLOW);
+        found.and_then(fstat).ok()
     }
 
-    fn names_in_image(&self, dir: &Path) -> io::Result<BTreeSet<OsString>> {
-        let mut found = BTreeSet::new();
-        for layer in &self.record.lower {
-            match Resolve::NoSymlinks.open(File::open(layer)?, dir, OFlag::O_PATH | OFlag::O_DIRECTORY) {
-                Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => {}
-                directory => found.extend(names(directory?)?),
-            }
+    fn names_in_image(&self, dir: &Path) -> io::Result<Vec<OsString>> {
+        match Resolve::NoSymlinks.open(&self.image, dir, OFlag::O_PATH | OFlag::O_DIRECTORY) {
+            Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => Ok(Vec::new()),
+            directory => Ok(names(directory?)?),
         }
-        found.retain(|name| self.in_image(&dir.join(name)).is_some());
-        Ok(found)
     }
 
     fn leads_to_mount(&self, path: &Path) -> bool {
-        self.record.targets.iter().any(|target| target.starts_with(path))
+        self.targets.iter().any(|target| target.starts_with(path))
     }
 }
 
@@ -197,20 +208,9 @@ mod tests {
 
     #[test]
     fn the_list_of_changes_is_limited() {
-        let record = RootRecord {
-            lower: Vec::new(),
-            writable: PathBuf::new(),
-            mount_point: PathBuf::new(),
-            binds: Vec::new(),
-            tmpfs_targets: Vec::new(),
-            targets: Vec::new(),
-            ranges: None,
-            is_read_only: false,
-            user: (String::new(), None),
-            unpopulated: Vec::new(),
-        };
         let mut comparison = Comparison {
-            record: &record,
+            image: File::open("/").unwrap(),
+            targets: Vec::new(),
             found: Vec::new(),
             found_bytes: 0,
         };

@@ -23,7 +23,7 @@ services:
     mem_limit: 24m
     memswap_limit: 24m
     shm_size: 1g
-    tmpfs: [/scratch]
+    tmpfs: [/scratch, '/tiny:size=3m']
 ";
 
 /// Prints the bytes in tmpfs that count against the cgroup of process `$1`, with cgroup v1 or v2.
@@ -131,6 +131,13 @@ fn copies_and_imports_run_in_confined_helpers_and_memory_counts_against_the_cont
         let error = copy(48, path).fails_with(1);
         assert!(error.contains("48 MiB of the container's memory"), "{error}");
     }
+    for _ in 0..2 {
+        let _ = copy(2, "/tiny/file").ok();
+    }
+    let error = copy(4, "/tiny/file").fails_with(1);
+    assert!(error.contains("its tmpfs has room for 3 MiB"), "{error}");
+    let size = on_node(cluster, "stat -c %s /proc/$1/root/tiny/file", pid.trim()).ok();
+    assert_eq!(size, format!("{}\n", 2 << 20));
     let _ = copy(8, "/memory/small").ok();
     let charged = on_node(cluster, SHARED_MEMORY, pid.trim()).ok();
     assert!(charged.trim().parse::<u64>().expect("a number") >= 8 << 20, "{charged}");

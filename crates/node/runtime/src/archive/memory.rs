@@ -3,8 +3,10 @@
 //! A tmpfs charges the cgroup of the process that writes. Before the helper changes one, it therefore asks the agent, which
 //! moves it into the container's cgroup. All other files are written outside, where their page cache cannot crowd out a small container.
 
+use std::ffi::OsStr;
 use std::io;
 use std::os::fd::BorrowedFd;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -12,7 +14,7 @@ use gantry_archive::Member;
 use gantry_helper::{Helpers, Process};
 use gantry_model::{ApiError, ByteSize};
 use nix::sys::stat::fstat;
-use rustix::fs::{FsWord, fstatfs};
+use rustix::fs::{AtFlags, FsWord, fstatfs, fstatvfs, statat};
 use serde::{Deserialize, Serialize};
 
 use super::CopyError;
@@ -32,6 +34,8 @@ pub(super) struct MemoryWrite {
     bytes: u64,
     /// The device number of the file system.
     device: u64,
+    /// The bytes that the file system has room for; `None` if its size is not limited.
+    room: Option<u64>,
 }
 
 impl MemoryWrite {
@@ -45,8 +49,19 @@ impl MemoryWrite {
             path: format!("{}", destination.join(member.name()).display()),
             bytes: member.size.saturating_add(attribute_bytes as u64),
             device: fstat(directory)?.st_dev,
+            room: room_for(member, directory)?,
         }))
     }
+}
+
+/// Returns the free bytes of a file system, including those of the file that `member` replaces in `directory`.
+fn room_for(member: &Member, directory: BorrowedFd<'_>) -> io::Result<Option<u64>> {
+    let file_system = fstatvfs(directory)?;
+    let name = Path::new(OsStr::from_bytes(&member.path)).file_name();
+    let replaced = name.and_then(|name| statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).ok());
+    let replaced_bytes = replaced.map_or(0, |status| status.st_size.unsigned_abs());
+    let free_bytes = file_system.f_bavail.saturating_mul(file_system.f_frsize);
+    Ok((file_system.f_blocks > 0).then_some(free_bytes.saturating_add(replaced_bytes)))
 }
 
 /// Decides on the memory writes of one copy.
@@ -75,6 +90,17 @@ impl<'a> MemoryWrites<'a> {
             return Ok(());
         }
         let path = &write.path;
+        // The kernel would refuse only after the file of that name is gone, and leave the file system full.
+        if let Some(room) = write.room.filter(|room| write.bytes > *room) {
+            let reason = format!(
+                "{path} has {}, but its tmpfs has room for {}",
+                ByteSize(write.bytes),
+                ByteSize(room)
+            );
+            return Err(
+                ApiError::exhausted("", reason).hint("copy it to a volume, or raise shm_size or the size of the tmpfs")
+            );
+        }
         let group = &self.container.group;
         let is_running = self.container.init_pid().is_ok_and(|pid| pid.is_some());
         // A frozen cgroup would freeze the helper too.

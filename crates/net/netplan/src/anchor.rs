@@ -19,7 +19,7 @@ use gantry_model::net::Ipv4Net;
 use crate::addresses::any_of;
 use crate::rules::{CLOSED, IS_CHECKED};
 use crate::tunnel::MarkRules;
-use crate::{HAS_SOCKET, Key, Plan, Ruleset, TunnelFilter, ipv6};
+use crate::{HAS_SOCKET, Key, Plan, Ruleset, SOURCE_CHECK_HOOK, TunnelFilter, ipv6};
 
 /// The names of the sets of published ports, with the family of each.
 const PORT_SETS: [(&str, &str); 2] = [("published", "ipv4"), ("published_ipv6", "ipv6")];
@@ -69,25 +69,34 @@ impl AnchorRules {
         );
         Self {
             chains: vec![
-                ("zones", "filter hook prerouting priority -300", in_each_family(zone)),
-                ("back", "filter hook prerouting priority -150", marks.replies.clone()),
-                ("back_from_here", "route hook output priority -150", marks.replies),
-                ("there", "filter hook prerouting priority -90", marks.requests),
-                ("wrap", "filter hook postrouting priority 110", marks.clear),
+                ("fragments", SOURCE_CHECK_HOOK, drop_forged_fragments()),
+                (
+                    "zones",
+                    "type filter hook prerouting priority -300",
+                    in_each_family(zone),
+                ),
+                (
+                    "back",
+                    "type filter hook prerouting priority -150",
+                    marks.replies.clone(),
+                ),
+                ("back_from_here", "type route hook output priority -150", marks.replies),
+                ("there", "type filter hook prerouting priority -90", marks.requests),
+                ("wrap", "type filter hook postrouting priority 110", marks.clear),
                 (
                     "post_nat",
-                    "nat hook postrouting priority 101",
+                    "type nat hook postrouting priority 101",
                     in_each_family(untranslated),
                 ),
-                ("in", "filter hook input priority -9", unpublished.into()),
+                ("in", "type filter hook input priority -9", unpublished.into()),
                 (
                     "isolate_in",
-                    "filter hook input priority -9",
+                    "type filter hook input priority -9",
                     [vec![dns], from_replicas.clone(), standalone_input()].concat(),
                 ),
                 (
                     "isolate_forward",
-                    "filter hook forward priority -9",
+                    "type filter hook forward priority -9",
                     [standalone_forward(), from_replicas, to_replicas].concat(),
                 ),
             ],
@@ -103,10 +112,10 @@ impl AnchorRules {
         let untranslated = format!("ip saddr {pool} ip daddr != {pool} drop");
         Self {
             chains: vec![
-                ("post_nat", "nat hook postrouting priority 101", vec![untranslated]),
+                ("post_nat", "type nat hook postrouting priority 101", vec![untranslated]),
                 (
                     "isolate_forward",
-                    "filter hook forward priority -9",
+                    "type filter hook forward priority -9",
                     vec![drop_unpublished()],
                 ),
             ],
@@ -141,7 +150,7 @@ impl AnchorRules {
             commands.push(format!("add rule inet {table} unchecked {IS_CHECKED} accept"));
             commands.push(format!("add rule inet {table} unchecked drop"));
             for (chain, hook, rules) in &self.chains {
-                commands.push(format!("add chain inet {table} {chain} {{ type {hook}; }}"));
+                commands.push(format!("add chain inet {table} {chain} {{ {hook}; }}"));
                 commands.extend(rules.iter().map(|rule| format!("add rule inet {table} {chain} {rule}")));
             }
             commands.extend(self.filter.as_ref().map(|filter| filter.render(&qualified)));
@@ -152,6 +161,13 @@ impl AnchorRules {
         }
         commands.join("\n") + "\n"
     }
+}
+
+/// Returns the rules that keep a container's forged fragments out of the datagrams of other nodes, which the tunnel trusts. They skip
+/// whole packets, which would pay for a second lookup.
+fn drop_forged_fragments() -> Vec<String> {
+    let rule = |link| format!("ip frag-off & 0x3fff != 0 {link} fib saddr . iif oif missing drop");
+    vec![rule("iifname \"gv*\""), rule(FROM_STANDALONE)]
 }
 
 /// Returns the rules that keep standalone containers from the node's control ports.

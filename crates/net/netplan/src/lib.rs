@@ -66,6 +66,7 @@ pub use network::{Gateway, LocalDomain, LocalReplica, NodeNetwork, Peer, dns_ser
 pub use plan::Plan;
 pub use probes::ProbeAddresses;
 pub use render::{render_allow_lists, render_commands, render_ipv6, render_known_clients, render_nft};
+pub use rules::SOURCE_CHECK_HOOK;
 pub use ruleset::{Chain, Command, Rule, Ruleset, Set, SetKind};
 pub use stale::StaleFlows;
 pub use transport::{PeerPath, PeerTransport};

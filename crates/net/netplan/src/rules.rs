@@ -39,6 +39,10 @@ const SET_CHECKED: &str = "ct label set 127";
 /// Matches a connection with that label.
 pub(crate) const IS_CHECKED: &str = "ct label 127";
 
+/// The hook of the chains that check a packet's source against its link. It precedes the reassembly of fragments, at priority -400. A
+/// reassembled datagram has the link of its last fragment, so a later check would pass a forged fragment that an honest one completes.
+pub const SOURCE_CHECK_HOOK: &str = "type filter hook prerouting priority -450";
+
 /// Published ports without a ready replica.
 pub(crate) const CLOSED: &str = "closed";
 /// The same for ports bound to an address.
@@ -606,7 +610,7 @@ fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chai
         ),
         chain(
             "martians",
-            Some("type filter hook prerouting priority -300"),
+            Some(SOURCE_CHECK_HOOK),
             // `route_localnet`, needed for ports published on 127.0.0.1, would let other hosts reach the node's
             // loopback services.
             &[

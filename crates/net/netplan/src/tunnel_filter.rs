@@ -18,7 +18,7 @@ use std::net::IpAddr;
 
 use gantry_model::net::Ipv4Net;
 
-use crate::{Plan, TunnelEnd, TunnelLinks, VXLAN_PORT, ipv6};
+use crate::{Plan, SOURCE_CHECK_HOOK, TunnelEnd, TunnelLinks, VXLAN_PORT, ipv6};
 
 /// The ICMP echo identifier with which a node asks through WireGuard whether it may send in plain text. A reply means yes.
 pub const PLAIN_QUERY_ID: [u8; 2] = *b"gp";
@@ -87,7 +87,7 @@ impl TunnelFilter {
         let text = [
             encrypted.declare(&table),
             encrypted.fill(&table),
-            chain(&table, "origin", Some("prerouting priority -310"), &rules),
+            chain(&table, "origin", Some(SOURCE_CHECK_HOOK), &rules),
             self.render_unmark_chain(&table),
         ];
         ipv6::translate(&text.concat())
@@ -128,8 +128,18 @@ impl TunnelFilter {
         [
             chain(table, "to_vxlan_port", None, &verdicts),
             // After the service table, which refuses a new connection so that the client fails fast.
-            chain(table, "forwarded", Some("forward priority -5"), &forwarded),
-            chain(table, "sent", Some("postrouting priority 120"), &[sent]),
+            chain(
+                table,
+                "forwarded",
+                Some("type filter hook forward priority -5"),
+                &forwarded,
+            ),
+            chain(
+                table,
+                "sent",
+                Some("type filter hook postrouting priority 120"),
+                &[sent],
+            ),
         ]
         .concat()
     }
@@ -163,9 +173,14 @@ impl TunnelFilter {
         [
             chain(table, "from_vxlan_port", None, &senders),
             // After the host's firewall, which may use marks of its own.
-            chain(table, "received", Some("input priority 200"), &[received]),
+            chain(
+                table,
+                "received",
+                Some("type filter hook input priority 200"),
+                &[received],
+            ),
             chain(table, "plain", None, &plain),
-            chain(table, "origin", Some("prerouting priority -310"), &origins),
+            chain(table, "origin", Some(SOURCE_CHECK_HOOK), &origins),
             self.render_unmark_chain(table),
         ]
         .concat()
@@ -174,7 +189,12 @@ impl TunnelFilter {
     /// The mark is cleared in a later chain, because several tables read it.
     fn render_unmark_chain(&self, table: &str) -> String {
         let rule = format!("{} meta mark set 0", self.in_plain_frame());
-        chain(table, "unmark", Some("prerouting priority -305"), &[rule])
+        chain(
+            table,
+            "unmark",
+            Some("type filter hook prerouting priority -305"),
+            &[rule],
+        )
     }
 
     fn in_plain_frame(&self) -> String {
@@ -220,7 +240,7 @@ fn to_port() -> String {
 }
 
 fn chain(table: &str, name: &str, hook: Option<&str>, rules: &[String]) -> String {
-    let hook = hook.map_or_else(String::new, |hook| format!(" {{ type filter hook {hook}; }}"));
+    let hook = hook.map_or_else(String::new, |hook| format!(" {{ {hook}; }}"));
     let rules = rules.iter().map(|rule| format!("add rule {table} {name} {rule}\n"));
     std::iter::once(format!("add chain {table} {name}{hook}\n"))
         .chain(rules)

@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::Protocol;
-use gantry_netplan::{HAS_SOCKET, HostListener};
+use gantry_netplan::{HAS_SOCKET, HostListener, SOURCE_CHECK_HOOK};
 
 /// A container port published on the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,7 +83,7 @@ table ip {table} {{
     ip saddr {pool} oifname != "gl*" oifname != "lo" masquerade
   }}
   chain martians {{
-    type filter hook prerouting priority -300;
+    {SOURCE_CHECK_HOOK};
     iifname != "lo" ip daddr 127.0.0.0/8 drop
     iifname "gl*" fib saddr . iif oif missing drop
   }}

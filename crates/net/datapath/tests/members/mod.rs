@@ -7,7 +7,7 @@ mod packets;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
 use std::time::Duration;
 
 use gantry_datapath::{LocalConfig, LocalNetwork};
@@ -19,8 +19,9 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
+use socket2::Socket;
 
-use self::packets::{Packaging, TARGET_PORT, bind, frame, send};
+use self::packets::{Packaging, TARGET_PORT, bind, fragments, frame, raw_socket, send};
 use crate::lab::anchor::AnchorOwner;
 use crate::lab::{self, Lab, Node, OUTSIDE, Replica, eventually, underlay_address, underlay_ipv6};
 use crate::{refuses_plain, repair_until};
@@ -362,6 +363,43 @@ impl Scene {
         }
     }
 
+    /// Has `forger` send a first fragment with a frame, in the name of node 3. That node then sends a harmless datagram with the same
+    /// identification. Returns whether the frame arrives instead of the datagram.
+    fn completes_forged_fragment(&self, forger: &Socket) -> bool {
+        let address_of = match self.topology {
+            Topology::Encrypted => gateway,
+            Topology::Direct | Topology::Vxlan | Topology::Mixed => underlay_address,
+        };
+        let to = |port| SocketAddrV4::new(address_of(VICTIM), port);
+        let send_raw = |socket: &Socket, packet: &[u8]| socket.send_to(packet, &to(0).into()).expect("it has a route");
+        let forged = self.new_number();
+        let honest = self.new_number();
+        let target = IpAddr::V4(self.victim.address);
+        let frame = frame(gateway(VICTIM), gateway(3), target, &forged.to_be_bytes());
+        let [first, _] = fragments(address_of(3), to(VXLAN_PORT), honest, &frame);
+        send_raw(forger, &first);
+        let node = self.lab.nodes[2].machine.run(|| async { raw_socket() });
+        let mut received = BTreeSet::new();
+        eventually("the frame or the datagram arrives", || {
+            for fragment in fragments(address_of(3), to(TARGET_PORT), honest, &honest.to_be_bytes()) {
+                send_raw(&node, &fragment);
+            }
+            self.receive(&mut received);
+            received.contains(&forged) || received.contains(&honest)
+        });
+        received.contains(&forged)
+    }
+
+    /// Lets new agents take over, which then do not repair a flush of every node's ruleset.
+    fn flush(&mut self) -> Vec<AnchorOwner> {
+        let owners = self.lab.nodes.iter_mut().map(AnchorOwner::configure).collect();
+        self.set_transports();
+        for node in &self.lab.nodes {
+            node.machine.command("nft flush ruleset");
+        }
+        owners
+    }
+
     /// Returns the attempts that work although the manual does not admit it.
     fn violations(&self, attempts: &[Attempt]) -> Vec<Attempt> {
         let mut successes = self.successes(attempts);
@@ -410,14 +448,35 @@ fn no_container_or_stranger_reaches_what_is_not_open_to_it() {
         let violations = scene.violations(&generate(TestRunner::default()));
         assert!(violations.is_empty(), "{topology:?}: {violations:?}");
 
-        // New agents take over, and then do not repair a flush.
-        let _owners: Vec<AnchorOwner> = scene.lab.nodes.iter_mut().map(AnchorOwner::configure).collect();
-        scene.set_transports();
-        for node in &scene.lab.nodes {
-            node.machine.command("nft flush ruleset");
-        }
+        let _owners = scene.flush();
         let violations = scene.violations(&generate(TestRunner::default()));
         assert!(violations.is_empty(), "{topology:?} after a flush: {violations:?}");
+    }
+}
+
+#[test]
+fn a_forged_fragment_does_not_become_part_of_a_datagram_of_a_node() {
+    for topology in [Topology::Direct, Topology::Encrypted] {
+        let mut scene = Scene::start(topology);
+        let standalone = standalone_container(&scene.lab.nodes[1]);
+        let mut forgers = vec![
+            ("replica", scene.hostile[1].run(|| async { raw_socket() })),
+            ("standalone container", standalone.run(|| async { raw_socket() })),
+        ];
+        if topology == Topology::Encrypted {
+            let stranger = scene.lab.outside.run(|| async { raw_socket() });
+            setsockopt(&stranger, sockopt::Mark, &u32::from(VICTIM)).expect("the tests run as root");
+            forgers.push(("stranger", stranger));
+        }
+        let successes = |scene: &Scene| {
+            let succeeding = forgers
+                .iter()
+                .filter(|(_, socket)| scene.completes_forged_fragment(socket));
+            Vec::from_iter(succeeding.map(|(name, _)| *name))
+        };
+        assert_eq!(successes(&scene), [""; 0], "{topology:?}");
+        let _owners = scene.flush();
+        assert_eq!(successes(&scene), [""; 0], "{topology:?} after a flush");
     }
 }
 

@@ -1,10 +1,10 @@
 //! Builds VXLAN frames, and sends datagrams from any address.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
 
 use gantry_netplan::{VXLAN_VNI, mapped_ipv6};
 use nix::sys::socket::{setsockopt, sockopt};
-use socket2::{Domain, Socket, Type};
+use socket2::{Domain, Protocol, Socket, Type};
 
 pub const TARGET_PORT: u16 = 9000;
 const UDP: u8 = 17;
@@ -38,6 +38,27 @@ pub fn send(socket: &UdpSocket, payload: &[u8], to: SocketAddr, packaging: Packa
     };
     setsockopt(socket, sockopt::UdpGsoSegment, &(segment_bytes as i32)).expect("the kernel can segment");
     let _ = socket.send_to(&bytes, to);
+}
+
+/// Opens a socket that sends whole IPv4 packets.
+pub fn raw_socket() -> Socket {
+    let protocol = Protocol::from(nix::libc::IPPROTO_RAW);
+    Socket::new(Domain::IPV4, Type::from(nix::libc::SOCK_RAW), Some(protocol)).expect("the tests run as root")
+}
+
+/// Returns the two fragments of a padded datagram without a checksum. The kernel completes their headers.
+pub fn fragments(from: Ipv4Addr, to: SocketAddrV4, id: u16, payload: &[u8]) -> [Vec<u8>; 2] {
+    const FIRST_BYTES: u16 = 1024;
+    const LENGTH: u16 = FIRST_BYTES + 8;
+    const MORE_FRAGMENTS: u16 = 0x2000;
+    let header = [TARGET_PORT, to.port(), LENGTH, 0].map(u16::to_be_bytes).concat();
+    let mut datagram = [&header, payload].concat();
+    datagram.resize(LENGTH.into(), 0);
+    let (first, last) = datagram.split_at(FIRST_BYTES.into());
+    [(MORE_FRAGMENTS, first), (FIRST_BYTES / 8, last)].map(|(offset, data)| {
+        let fields = [0x4500, 0, id, offset, 64 << 8 | u16::from(UDP), 0].map(u16::to_be_bytes);
+        [&fields.concat()[..], &from.octets(), &to.ip().octets(), data].concat()
+    })
 }
 
 /// Builds a frame for the node with that gateway. It holds a datagram for [`TARGET_PORT`], whose payload must have an even length.

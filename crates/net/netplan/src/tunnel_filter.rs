@@ -124,7 +124,12 @@ impl TunnelFilter {
         // These links may carry any source, and in `sent` a packet from the VXLAN link looks like one that the link has made.
         let forwarded = ["gv*", "gl*", vxlan].map(|link| format!("{to_port} iifname \"{link}\" goto to_vxlan_port"));
         // In this hook, the input link of an outer packet is the link that has encapsulated it. Sources are already translated.
-        let sent = format!("{to_port} iifname != \"{vxlan}\" fib saddr type local goto to_vxlan_port");
+        let not_encapsulated = format!("iifname != \"{vxlan}\" fib saddr type local");
+        let sent = [
+            format!("{to_port} {not_encapsulated} goto to_vxlan_port"),
+            // A peer of release 0.1.0 has none of these rules, and would send a container's reply to this node's VXLAN port.
+            format!("ip daddr @plain_nodes udp sport {VXLAN_PORT} {not_encapsulated} drop"),
+        ];
         [
             chain(table, "to_vxlan_port", None, &verdicts),
             // After the service table, which refuses a new connection so that the client fails fast.
@@ -134,12 +139,7 @@ impl TunnelFilter {
                 Some("type filter hook forward priority -5"),
                 &forwarded,
             ),
-            chain(
-                table,
-                "sent",
-                Some("type filter hook postrouting priority 120"),
-                &[sent],
-            ),
+            chain(table, "sent", Some("type filter hook postrouting priority 120"), &sent),
         ]
         .concat()
     }

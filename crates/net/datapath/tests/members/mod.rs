@@ -480,6 +480,28 @@ fn a_forged_fragment_does_not_become_part_of_a_datagram_of_a_node() {
     }
 }
 
+/// Release 0.1.0 has no filter.
+#[test]
+fn a_peer_without_the_filter_gets_no_request_to_reply_to_with_a_frame() {
+    let scene = Scene::start(Topology::Direct);
+    for chain in ["sent", "forwarded"] {
+        let command = format!("nft flush chain ip gantry_tunnels {chain}");
+        scene.lab.nodes[2].machine.command(&command);
+    }
+    let attempt = Attempt {
+        sender: Sender::Reply {
+            is_client_forged: false,
+        },
+        target: Target::Replica,
+        wrapping: Some(Wrapping {
+            to: underlay_address(VICTIM),
+            inner_source: Source::Node(3),
+            packaging: Packaging::Single,
+        }),
+    };
+    assert!(scene.violations(&[attempt; 20]).is_empty());
+}
+
 /// Shows that the property can fail, and that each of these chains is needed.
 #[test]
 fn attempts_succeed_without_a_chain_of_the_filter() {

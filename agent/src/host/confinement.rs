@@ -47,8 +47,9 @@ const DNS_BROKER: Confinement = Confinement {
     capabilities: CAP_SYS_ADMIN | CAP_DAC_READ_SEARCH,
 };
 
+/// Not 65532, the user `nonroot` of distroless images, whose processes the daemon could then kill.
 const TUNNEL: Confinement = Confinement {
-    user_id: 65_532,
+    user_id: 65_524,
     capabilities: 0,
 };
 

@@ -151,6 +151,8 @@ impl Launcher {
         command
             .arg0("gantry")
             .args(self.arguments)
+            // The process parses what clients send, and could enroll a node with the agent's join token.
+            .env_remove("GANTRY_TOKEN")
             .process_group(0)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

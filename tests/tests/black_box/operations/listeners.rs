@@ -30,7 +30,7 @@ fn as_installed_no_listening_process_but_the_agent_is_root() {
     let _ = lab.run(&["add", "h2"]).ok();
     let token = lab.write("h2", "token", &machine.sh("cat token").ok());
     let agent = format!(
-        "exec {} agent --join 10.77.0.1:7600 --token-file {token} --name h2 --cgroup-parent gantry-{}-h2",
+        "GANTRY_TOKEN=$(cat {token}) exec {} agent --join 10.77.0.1:7600 --name h2 --cgroup-parent gantry-{}-h2",
         binary(),
         lab.name()
     );
@@ -46,7 +46,7 @@ fn as_installed_no_listening_process_but_the_agent_is_root() {
         ("network dns-daemon", "65521"),
     ]);
     if machine.sh("test -e /sys/class/net/gantry0w/tun_flags").code == 0 {
-        expected.insert("network tunnel-daemon", "65532");
+        expected.insert("network tunnel-daemon", "65524");
     }
     let listeners = until("exactly the expected processes listen, each as its user", || {
         let listeners = machine.sh(LISTENERS).out;
@@ -64,6 +64,20 @@ fn as_installed_no_listening_process_but_the_agent_is_root() {
     });
     for line in listeners.lines().filter(|line| line.contains("tunnel-daemon")) {
         let pid = line.split_whitespace().next().expect("a PID");
-        lab.assert_confined("h1", pid, 65_532, 0);
+        lab.assert_confined("h1", pid, 65_524, 0);
+    }
+    assert_daemons_lack_the_token(&machine, expected.contains_key("network tunnel-daemon"));
+}
+
+/// The agent of h2 has its join token in its environment. With it, a daemon could enroll a node.
+fn assert_daemons_lack_the_token(machine: &Machine, has_tunnel_daemons: bool) {
+    let tunnel_daemon = has_tunnel_daemons.then_some("tunnel-daemon");
+    for daemon in ["dns-daemon"].into_iter().chain(tunnel_daemon) {
+        let script = format!("pid=$(pgrep -of '^gantry network {daemon}'); tr '\\0' ' ' </proc/$pid/environ");
+        let environment = until(&format!("the {daemon} of h2 runs"), || {
+            let read = machine.lab.exec("h2", &["sh", "-ec", &script]);
+            if read.code == 0 { Ok(read.out) } else { Err(read.err) }
+        });
+        assert!(!environment.contains("GANTRY_TOKEN"), "{daemon}");
     }
 }

@@ -110,6 +110,8 @@ impl UserspaceLink {
         let mut process = Command::new(SELF)
             .arg0("gantry")
             .args(&self.arguments)
+            // The agent's environment may hold its join token.
+            .env_clear()
             .stdin(OwnedFd::from(UnixListener::bind(socket)?))
             .stdout(Stdio::null())
             .stderr(Stdio::null())

@@ -263,10 +263,12 @@ fn import() -> Vec<ImportImageChunk> {
         .expect("tar is installed");
     assert!(tar.status.success());
     let start = ImportImageStart {
+        message: String::new(),
         format: Format::Rootfs.into(),
         reference: "busybox:test".into(),
         changes: vec!["ENV FROM_IMAGE=yes".into()],
-        ..ImportImageStart::default()
+        node: String::new(),
+        untagged: false,
     };
     let start = ImportImageChunk {
         chunk: Some(import_image_chunk::Chunk::Start(start)),

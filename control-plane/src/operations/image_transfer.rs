@@ -7,6 +7,7 @@ use gantry_auth::{Authorizer, Scope, resource, verb};
 use gantry_leader::catalog::digest_of;
 use gantry_leader::image_nodes::{ImageWork, owner_of, storage_nodes};
 use gantry_model::object::{Node, NodeStatus};
+use gantry_model::resource::NAMESPACE_IMAGE_PREFIX;
 use gantry_model::{ApiError, Digest, ImageReference, Name};
 use gantry_proto::api::import_image_start::Format;
 use gantry_proto::api::{
@@ -48,10 +49,13 @@ pub async fn import_image(
         has_host_access: call.has_host_access,
     };
     let node = select_storage_node(&state, work, &start.node, caller)?.clone();
-    start.namespace = owner.as_ref().map(Name::to_string).unwrap_or_default();
     let mut client = agent(context, &node);
     // The node is not trusted for the names in an archive: the caller reads them and sets the tags.
     let sets_tag = start.format() != Format::Archive && !start.untagged;
+    if !sets_tag {
+        // The node charges its work to the namespace in this name. An agent of 0.1.0 would refuse a field of its own.
+        start.reference = owner.map_or_else(String::new, |owner| format!("{NAMESPACE_IMAGE_PREFIX}{owner}/import"));
+    }
     let first = stream::iter([ImportImageChunk {
         chunk: Some(import_image_chunk::Chunk::Start(start)),
     }]);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use gantry_image_store::{Format, ImageInfo, ImportOptions, Selector, Store};
 use gantry_model::ApiError;
+use gantry_model::resource::image_namespace;
 use gantry_proto::api::import_image_start::Format as ImportFormat;
 use gantry_proto::api::{
     Chunk, ExportImageRequest, ImportImageChunk, ImportImageReply, ImportImageStart, import_image_chunk,
@@ -76,7 +77,8 @@ pub(in crate::grpc) async fn import(
     };
     let uploads = service.images.uploads();
     let _upload = uploads.begin().await;
-    let store = Arc::clone(service.images.for_namespace(&start.namespace).store());
+    let namespace = image_namespace(&start.reference).unwrap_or_default();
+    let store = Arc::clone(service.images.for_namespace(namespace).store());
     let data = |message: ImportImageChunk| match message.chunk? {
         import_image_chunk::Chunk::Data(data) => Some(data),
         import_image_chunk::Chunk::Start(_) => None,

@@ -155,7 +155,7 @@ async fn import(global: &Global, args: ImportArgs) -> Outcome {
         changes: args.change,
         node: args.node,
         message: args.message,
-        ..ImportImageStart::default()
+        untagged: false,
     };
     show(global, &upload(&client, start, &args.path, None).await?)
 }

@@ -20,7 +20,9 @@ use gantry_model::build::RegistryAuth;
 use gantry_model::container::PullPolicy;
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
-use gantry_model::object::{BaseEvidence, Service, SignatureRule, TemplateChanges, Verification, canonical_repository};
+use gantry_model::object::{
+    BaseEvidence, Replica, Service, SignatureRule, TemplateChanges, Verification, canonical_repository,
+};
 use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, Spec, image_namespace};
 use gantry_model::spec::{DataKind, ServiceSpec};
 use gantry_model::{Bytes64, Digest, ImageReference, Name, ObjectRef};
@@ -126,32 +128,24 @@ pub fn new_uses<'a>(state: &'a State, transaction: &'a Transaction) -> Vec<Image
     if rules.is_empty() {
         return uses;
     }
-    let written = || transaction.ops.iter().filter_map(Op::service);
-    uses.extend(written().flat_map(ImageUse::of_service));
-    for op in &transaction.ops {
-        let changed = if let Op::SetMetadata { replica, metadata } = op {
-            state
-                .replica(*replica)
-                .map(|stored| (stored, own_images(&metadata.changes)))
-        } else {
-            let replica = op.object().and_then(Object::as_replica);
-            replica.map(|replica| (replica, own_images(&replica.metadata().changes)))
-        };
-        if let Some((replica, mut images)) = changed
-            && let Some(service) = state
-                .service(replica.service)
-                .or_else(|| written().find(|new| new.id == replica.service))
-        {
-            if let Some(stored) = state.replica(replica.id) {
-                let earlier = own_images(&stored.metadata().changes);
-                images.retain(|image| !earlier.contains(image));
-            }
-            uses.extend(
-                images
-                    .into_iter()
-                    .map(|(image, digest)| ImageUse { service, image, digest }),
-            );
+    let written = transaction.ops.iter().filter_map(Op::service);
+    uses.extend(written.flat_map(ImageUse::of_service));
+    for WrittenReplica {
+        stored,
+        service,
+        changes,
+    } in written_replicas(state, transaction)
+    {
+        let mut images = own_images(changes);
+        if let Some(stored) = stored {
+            let earlier = own_images(&stored.metadata().changes);
+            images.retain(|image| !earlier.contains(image));
         }
+        uses.extend(
+            images
+                .into_iter()
+                .map(|(image, digest)| ImageUse { service, image, digest }),
+        );
     }
     let mut seen = BTreeSet::new();
     uses.retain(|used| {
@@ -160,6 +154,36 @@ pub fn new_uses<'a>(state: &'a State, transaction: &'a Transaction) -> Vec<Image
             && !used.is_running(state)
     });
     uses
+}
+
+/// A replica as a transaction stores it.
+struct WrittenReplica<'a> {
+    /// `None` for a new replica.
+    stored: Option<&'a Replica>,
+    service: &'a Service,
+    /// How it differs from its template.
+    changes: &'a TemplateChanges,
+}
+
+/// Iterates over the replicas that a transaction stores, or whose metadata it replaces.
+fn written_replicas<'a>(state: &'a State, transaction: &'a Transaction) -> impl Iterator<Item = WrittenReplica<'a>> {
+    transaction.ops.iter().filter_map(move |op| {
+        let (replica, changes) = if let Op::SetMetadata { replica, metadata } = op {
+            (state.replica(*replica)?, &metadata.changes)
+        } else {
+            let replica = op.object()?.as_replica()?;
+            (replica, &replica.metadata().changes)
+        };
+        let mut written = transaction.ops.iter().filter_map(Op::service);
+        let service = state
+            .service(replica.service)
+            .or_else(|| written.find(|new| new.id == replica.service))?;
+        Some(WrittenReplica {
+            stored: state.replica(replica.id),
+            service,
+            changes,
+        })
+    })
 }
 
 /// Returns the pinned images that a replica has besides those of its template, each with its digest.

@@ -13,7 +13,7 @@ use gantry_model::object::{Service, SignatureRule};
 use gantry_model::spec::ServiceSpec;
 use gantry_state::{Op, State, Transaction};
 
-use super::rules;
+use super::{rules, written_replicas};
 
 /// The repository that stands for these files in a rule. It is below `gantry.local`, so no registry can make an image pass as exempt.
 pub const PROJECT_FILES: &str = "gantry.local/project/files";
@@ -44,29 +44,51 @@ impl<'a> FileViolation<'a> {
     /// Returns the violations of a service's spec.
     #[must_use]
     pub fn of_service(state: &'a State, service: &'a Service) -> Vec<Self> {
+        Self::of_spec(state, service, &service.spec)
+    }
+
+    fn of_spec(state: &'a State, service: &'a Service, spec: &ServiceSpec) -> Vec<Self> {
         let mut violations = Vec::new();
         for rule in rules(state) {
             if rule.applies_in(Some(&service.namespace)) && refuses_files(rule) {
-                let files = unsigned_files(&service.spec).into_iter();
+                let files = unsigned_files(spec).into_iter();
                 violations.extend(files.map(|file| Self { service, rule, file }));
             }
         }
         violations
     }
 
-    /// Returns the violations by the files that a transaction adds to services.
+    /// Returns the violations by the files that a transaction adds to services, or to replicas with their ephemeral containers.
     #[must_use]
     pub fn of_write(state: &'a State, transaction: &'a Transaction) -> Vec<Self> {
         let mut added = Vec::new();
+        if rules(state).is_empty() {
+            return added;
+        }
         for service in transaction.ops.iter().filter_map(Op::service) {
-            let mut violations = Self::of_service(state, service);
-            if !violations.is_empty() {
-                let running = running_files(state, service);
-                violations.retain(|violation| !running.contains(&violation.file));
+            added.extend(Self::of_new_files(state, service, &service.spec));
+        }
+        for replica in written_replicas(state, transaction) {
+            // Such a container can mount a volume of the pod that no container of the template does, and that the spec thus lacks.
+            if let Some(stored) = replica.stored
+                && replica.changes.ephemeral_containers.len() > stored.metadata().changes.ephemeral_containers.len()
+                && let Some(revision) = state.revision_without_changes(stored)
+            {
+                let extended = replica.changes.extended(&revision.spec);
+                added.extend(Self::of_new_files(state, replica.service, &extended));
             }
-            added.append(&mut violations);
         }
         added
+    }
+
+    /// Returns the violations by those files of a spec that the stored service and its replicas lack.
+    fn of_new_files(state: &'a State, service: &'a Service, spec: &ServiceSpec) -> Vec<Self> {
+        let mut violations = Self::of_spec(state, service, spec);
+        if !violations.is_empty() {
+            let running = running_files(state, service);
+            violations.retain(|violation| !running.contains(&violation.file));
+        }
+        violations
     }
 
     /// Returns whether a retained revision in the namespace has the file.

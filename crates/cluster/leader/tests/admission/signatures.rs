@@ -1,9 +1,10 @@
 //! Which images the signature rules apply to, and which satisfy them.
 
+use gantry_leader::admission::in_place;
 use gantry_leader::signatures::{FileViolation, PROJECT_FILES, Subject, new_uses};
-use gantry_model::object::{BaseEvidence, ImageEvidence, SignatureRule, TagRecord};
-use gantry_model::spec::{ImageMount, ServiceSpec};
-use gantry_model::{NodeId, Timestamp};
+use gantry_model::object::{BaseEvidence, ImageEvidence, Replica, SignatureRule, TagRecord};
+use gantry_model::spec::{Container, ImageMount, ServiceSpec};
+use gantry_model::{NodeId, ReplicaId, Timestamp};
 use gantry_state::{Object, Op, Transaction};
 use serde_json::{Value, json};
 
@@ -223,4 +224,36 @@ fn a_service_keeps_its_files_under_a_new_rule_but_cannot_change_them() {
     set_rule(&mut cluster, rule("images", json!(["*"])));
     assert_eq!(added_violations(&cluster, copy_of("1")), 0);
     assert_eq!(added_violations(&cluster, copy_of("2")), 1);
+}
+
+#[test]
+fn an_ephemeral_container_brings_no_executable_file() {
+    let mut cluster = Cluster::new();
+    cluster.apply(&application(&[("web", spec())]));
+    set_rule(&mut cluster, rule("images", json!(["*"])));
+    let replica = json!({
+        "id": ReplicaId(1), "service": cluster.service("web").id, "namespace": "shop", "service_name": "web", "slot": {"index": 1},
+        "revision": 1, "created_at": 1,
+    });
+    let replica: Replica = serde_json::from_value(replica).expect("a valid replica");
+    cluster.commit(&Transaction::new(
+        Timestamp(1),
+        vec![Op::put(Object::Replica(replica.clone()))],
+    ));
+    let debugger = Container {
+        name: name("debugger"),
+        ..spec().template.first().clone()
+    };
+    for (mode, expected) in [(0o644, 0), (0o755, 1)] {
+        let file = json!({"mode": mode, "source": {"all_keys": {"kind": "config", "name": "tool"}}});
+        let volume = json!({"name": "tool", "memory": true, "projection": {"files": [file]}});
+        let request = in_place::Request {
+            added: vec![(debugger.clone(), false)],
+            volumes: vec![serde_json::from_value(volume).expect("a valid volume")],
+            ..in_place::Request::default()
+        };
+        let decision = in_place::change(&cluster.state, Timestamp(2), &replica, request).unwrap();
+        let violations = FileViolation::of_write(&cluster.state, &decision.transaction);
+        assert_eq!(violations.len(), expected, "{mode:o}");
+    }
 }

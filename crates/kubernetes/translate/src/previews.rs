@@ -11,7 +11,7 @@
 //! |---|---|
 //! | nothing | The namespace is created, isolated and limited, and `ci:pulls` becomes its editor |
 //! | a preview of `pulls` | Its lifetime starts again |
-//! | another preview, settings, a service, a secret, or only a volume or image that was left behind | Refused |
+//! | another preview, settings, a service, a secret, a reserved node, or only a volume or image that was left behind | Refused |
 //!
 //! When the lifetime has passed, [`expire`] deletes the services, moves the volumes to the trash, and starts the ordinary deletion of the
 //! namespace, all in one transaction.
@@ -30,6 +30,7 @@ use gantry_model::claim_volumes::claim_of;
 use gantry_model::event::EventKind;
 use gantry_model::resource::{Expiry, Kind, Resource, ResourceKey, RoleBindingSpec, RoleRef, Spec, Subject};
 use gantry_model::{ApiError, DurationMs, Name, ObjectKind, ObjectRef, Timestamp};
+use gantry_scheduler::Tenant;
 use gantry_state::{Key, NewEvent, Op, Precondition, State, Transaction};
 
 use self::confinement::Confinement;
@@ -73,6 +74,9 @@ pub fn open(
         Some(stored) => (stored.clone(), None),
         None => {
             check_unused(state, name)?;
+            if rule.is_some() {
+                check_no_reservation(state, name)?;
+            }
             check_count(state, name, rule)?;
             step.require.push(Precondition::NoneWritten {
                 kind: Kind::Namespace,
@@ -229,6 +233,19 @@ fn check_unused(state: &State, name: &Name) -> Result<(), ApiError> {
         return Ok(());
     };
     Err(ApiError::conflict(object(name), format!("was in use before, and {left} remains")).hint("choose another name"))
+}
+
+/// Checks that a job does not get a reserved node by choosing the name of its namespace, which need not exist yet or any longer.
+fn check_no_reservation(state: &State, name: &Name) -> Result<(), ApiError> {
+    let tenant = Tenant::of(state, name);
+    let Some(node) = state.nodes().find(|node| tenant.has_reserved(node)) else {
+        return Ok(());
+    };
+    let reason = format!(
+        "cannot be a preview, because node {} is reserved for that name",
+        node.name
+    );
+    Err(ApiError::conflict(object(name), reason).hint("choose another name"))
 }
 
 fn check_count(state: &State, name: &Name, rule: Option<&CiRule>) -> Result<(), ApiError> {

@@ -278,6 +278,21 @@ fn a_preview_is_not_left_with_only_workers_that_are_reserved_for_others() {
 }
 
 #[test]
+fn a_job_does_not_get_a_reserved_node_by_naming_its_preview() {
+    let mut cluster = Cluster::with_nodes(2);
+    open(&mut cluster, "pr-1", &rule("pulls")).unwrap();
+    let mut node = cluster.state().nodes().next().unwrap().clone();
+    for namespace in ["pr-1", "pr-bank"] {
+        let reservation = format!("gantry.reserved-for/{namespace}");
+        node.labels.insert(reservation, "true".to_string());
+    }
+    cluster.store([Object::from(node)]);
+    let error = open(&mut cluster, "pr-bank", &rule("pulls")).unwrap_err();
+    assert!(error.reason.contains("is reserved for that name"), "{error}");
+    open(&mut cluster, "pr-1", &rule("pulls")).expect("an admin can give a node to an existing preview");
+}
+
+#[test]
 fn the_containers_of_a_preview_get_limits_but_no_reservations() {
     let mut cluster = Cluster::new();
     open(&mut cluster, "pr-1", &rule("pulls")).unwrap();

@@ -16,7 +16,7 @@ use gantry_model::object::{
 use gantry_model::{ApiError, Name, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::change_server_request::Action;
-use gantry_proto::api::{ChangeServerRequest, RemoveNodeRequest, UpdateNodeRequest};
+use gantry_proto::api::{ChangeServerRequest, RemoveNodeRequest, ServerStatus, UpdateNodeRequest};
 use gantry_rpc::Idempotency;
 
 use crate::args::Global;
@@ -277,7 +277,28 @@ async fn edit(client: &Client, args: UpdateArgs) -> Outcome {
         labels,
         ..request(&args.node, args.availability)
     };
-    update(client, request).await
+    update(client, request).await?;
+    if !args.reserve_add.is_empty() {
+        // The reservation is stored, so a failure to get the status does not fail the command.
+        let servers = client.status().await.unwrap_or_default().servers;
+        if let Some(warning) = ignored_reservation(&servers, env!("CARGO_PKG_VERSION")) {
+            output::warn(&warning);
+        }
+    }
+    Ok(())
+}
+
+/// Returns a warning if a server stores reservations without applying them. It is known only by its release number.
+fn ignored_reservation(servers: &[ServerStatus], own_release: &str) -> Option<String> {
+    const RELEASE: &str = "0.1.0";
+    let server = servers
+        .iter()
+        .find(|server| server.release == RELEASE && own_release != RELEASE)?;
+    Some(format!(
+        "server {} runs release {RELEASE}, which ignores reservations; until `gantry cluster upgrade` has replaced it, \
+         other namespaces can still get onto the node",
+        server.address
+    ))
 }
 
 async fn update(client: &Client, request: UpdateNodeRequest) -> Outcome {
@@ -422,6 +443,19 @@ mod tests {
     use gantry_model::{ByteSize, MilliCpu, NodeId};
 
     use super::*;
+
+    #[test]
+    fn a_server_that_ignores_reservations_is_named() {
+        let servers =
+            [("a:7600", "0.2.0"), ("b:7600", ""), ("c:7600", "0.1.0")].map(|(address, release)| ServerStatus {
+                address: address.to_string(),
+                release: release.to_string(),
+                ..ServerStatus::default()
+            });
+        let warning = ignored_reservation(&servers, "0.2.0").unwrap();
+        assert!(warning.starts_with("server c:7600 runs release 0.1.0"), "{warning}");
+        assert_eq!(ignored_reservation(&servers[..2], "0.2.0"), None);
+    }
 
     #[test]
     fn node_table_shows_status_and_resources() {

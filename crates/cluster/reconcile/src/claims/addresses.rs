@@ -399,6 +399,13 @@ impl<'a> AddressAllocator<'a> {
         pools::containing(&self.pools, address).is_some()
     }
 
+    /// Returns whether an address is in the ranges from which VIPs are allocated first.
+    pub fn allocates_by_default(&self, address: Ipv4Addr) -> bool {
+        let by_preference = self.vip_ranges.get_or_init(|| self.find_vip_ranges());
+        let first = by_preference.iter().find(|ranges| !ranges.is_empty());
+        first.is_some_and(|ranges| pools::containing(ranges, address).is_some())
+    }
+
     /// Returns the ranges to allocate VIPs from, in order: those in the block at the start of each pool, and all.
     fn find_vip_ranges(&self) -> [Vec<Ipv4Net>; 2] {
         let mut all = pools::allocatable(&self.pools, self.state.routed_networks(), 32);

@@ -17,6 +17,7 @@ use gantry_model::spec::{
     ForwardAuth, HostPattern, IngressRule, LabelAffinity, Mount, MountKind, NetworkAttachment, PortMapping, PortMode,
     PortSpec, Protections, Protocol, ServiceAffinityRule, ServiceSpec, UserNamespace, VolumeDevice,
 };
+use gantry_reconcile::claims::AddressAllocator;
 use gantry_state::{Claimant, Source, State};
 
 use super::{isolation, ownership};
@@ -355,12 +356,8 @@ impl<'a> Finder<'a> {
         if !is_shared && !ownership::owns_network(self.state, self.namespace, &name) {
             self.found.push(format!("network '{name}' outside the namespace"));
         }
-        // A static virtual IP could capture traffic to an address outside the cluster.
-        let pools = self
-            .state
-            .cluster()
-            .map_or(&[][..], |cluster| cluster.config.service_pools.as_slice());
-        let is_harmless = |address| is_shared && pools.iter().any(|pool| pool.contains(address));
+        // A static virtual IP could capture traffic to an address outside the cluster, also in the rest of a service pool.
+        let is_harmless = |address| is_shared && AddressAllocator::of(self.state).allocates_by_default(address);
         let ipv4_address = ipv4_address.filter(|address| !is_harmless(*address));
         let addresses = [
             ipv4_address.as_ref().map(ToString::to_string),

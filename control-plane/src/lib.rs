@@ -17,6 +17,7 @@
 //! | `recovery` | Backups of the state, repairs of a server, and the work after a restore |
 //! | `agents` | The calls to the agents |
 //! | `oidc` | The calls to OpenID Connect providers, and the verification of their tokens |
+//! | `runner` | Wakes the leader's tasks, retries them, and survives their panics |
 //! | `context` | What all of them share: the state, the current call, the leader's term, and watches |
 //!
 //! **Invariant:** state that must survive a failover is never held only in memory.
@@ -35,6 +36,7 @@ mod oidc;
 mod operations;
 mod recovery;
 mod registry;
+mod runner;
 mod server;
 mod session;
 mod signatures;

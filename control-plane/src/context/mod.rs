@@ -20,6 +20,7 @@ mod pending_tunnels;
 mod receivers;
 pub mod retries;
 mod signature_turns;
+mod task_statuses;
 pub mod term;
 pub mod watch_engine;
 mod watches;
@@ -53,6 +54,7 @@ pub use self::peer_addresses::PeerAddresses;
 pub use self::peer_builds::{Build, PeerBuilds};
 use self::pending_tunnels::PendingTunnels;
 use self::receivers::Receivers;
+use self::task_statuses::TaskStatuses;
 use self::term::{TermHandle, Warmup};
 pub use self::watches::{OpenWatch, Watches};
 
@@ -106,6 +108,8 @@ pub struct Components {
     pub isolation: Isolation,
     /// The counters and histograms of `/metrics`.
     pub instruments: Instruments,
+    /// The last results of the leader's tasks.
+    pub task_statuses: TaskStatuses,
     /// Where the servers are, as far as they have announced it.
     pub peer_addresses: Arc<PeerAddresses>,
     /// What the other servers run, as far as this one has learned it as leader.

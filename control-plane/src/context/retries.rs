@@ -16,13 +16,15 @@ pub(crate) struct Retries<K> {
     attempts: BTreeMap<K, (Backoff, DurationMs)>,
 }
 
-impl<K: Ord> Retries<K> {
-    pub(crate) const fn new() -> Self {
+impl<K> Default for Retries<K> {
+    fn default() -> Self {
         Self {
             attempts: BTreeMap::new(),
         }
     }
+}
 
+impl<K: Ord> Retries<K> {
     /// Returns the `needed` tasks that may be attempted now, and forgets all that are not needed any more.
     pub(crate) fn due<T>(&mut self, mut needed: Vec<T>, key: impl Fn(&T) -> K, env: &dyn Env) -> Vec<T> {
         let keys: BTreeSet<K> = needed.iter().map(&key).collect();
@@ -55,7 +57,7 @@ mod tests {
     #[test]
     fn a_failing_task_backs_off_without_delaying_others() {
         let env = Seeded::new(1, Timestamp(0));
-        let mut retries = Retries::new();
+        let mut retries = Retries::default();
         let mut attempts = 0;
         for _ in 0..600 {
             let due = retries.due(vec!["failing", "other"], |task| *task, &env);

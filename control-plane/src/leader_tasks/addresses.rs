@@ -1,38 +1,23 @@
 //! Hands out the floating addresses and ports that become free. `gantry_leader::tasks::addresses` decides who gets them.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use gantry_leader::tasks::addresses::{frees_addresses, next_step};
-use gantry_raft::Update;
-use gantry_state::State;
+use gantry_model::ApiError;
 
-use crate::context::Context;
-use crate::context::watch_engine::next_update;
+use crate::runner::{Activation, Next, Schedule, Task, Trigger};
 
-/// The pause after a failed write.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Serves the frontends and gateways that wait whenever an address becomes free.
+#[derive(Default)]
+pub struct AllocateAddresses;
 
-/// Runs until the term ends.
-pub async fn allocate_addresses(context: Arc<Context>) {
-    let (_, mut feed) = context.raft.watch_from();
-    let step = |state: &State| next_step(state, context.env.now());
-    loop {
-        match context.commit_step(step).await {
-            Ok(true) => continue,
-            Ok(false) => {}
-            Err(error) => {
-                tracing::warn!(%error, "failed to allocate the addresses of a frontend or gateway; retrying");
-                tokio::time::sleep(RETRY_DELAY).await;
-                continue;
-            }
-        }
-        loop {
-            match next_update(&context, &mut feed).await {
-                Some(Update::Changes { changes, .. }) if !changes.iter().any(frees_addresses) => {}
-                Some(Update::Changes { .. } | Update::Reset { .. }) => break,
-                None => return,
-            }
-        }
+#[tonic::async_trait]
+impl Task for AllocateAddresses {
+    fn schedule(&self) -> Schedule {
+        Schedule::new("addresses", Trigger::Changes(frees_addresses))
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let context = &activation.context;
+        let has_written = context.commit_step(|state| next_step(state, context.env.now())).await?;
+        Ok(Next::again_if(has_written, Next::Idle))
     }
 }

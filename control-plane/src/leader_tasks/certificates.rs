@@ -5,11 +5,8 @@
 //!
 //! Out of scope: which certificates are due and how they are stored (`gantry_leader::tasks::certificate`).
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use gantry_leader::tasks::certificate::{self, DueCertificate, OrderQueue};
 use gantry_model::object::NodeStatus;
 use gantry_model::resource::DnsRecord;
@@ -24,7 +21,7 @@ use super::acme_problem;
 use super::dns_challenge::{Change, DnsProvider};
 use crate::context::Context;
 use crate::context::term::TermHandle;
-use crate::context::watch_engine::ticks;
+use crate::runner::{Activation, Jobs, Next, Schedule, Task, Trigger};
 
 /// Interval between checks for due certificates.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -36,33 +33,41 @@ const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// another node.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Issues and renews certificates until the term ends.
-pub async fn renew_certificates(context: Arc<Context>, term: Arc<TermHandle>) {
-    let mut queue = OrderQueue::default();
-    let mut orders = FuturesUnordered::new();
-    // The first tick comes after one interval, when nodes have the sessions that they need to serve a challenge.
-    let mut poll = ticks(POLL_INTERVAL);
-    loop {
-        tokio::select! {
-            Some(due) = orders.next() => queue.finish(&due),
-            _ = poll.tick() => {
-                let started = queue.start(&context.raft.state(), context.env.now());
-                orders.extend(started.into_iter().map(|due| place_order(&context, &term, due)));
-            }
+/// Issues and renews certificates.
+#[derive(Default)]
+pub struct RenewCertificates {
+    queue: OrderQueue,
+    orders: Jobs<DueCertificate>,
+}
+
+#[tonic::async_trait]
+impl Task for RenewCertificates {
+    fn schedule(&self) -> Schedule {
+        // After one interval, the nodes have the sessions that they need to serve a challenge.
+        Schedule::new("certificates", Trigger::None).with_delay(POLL_INTERVAL)
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let context = &activation.context;
+        for order in self.orders.take_finished() {
+            self.queue.finish(&order.key);
         }
+        for due in self.queue.start(&context.raft.state(), context.env.now()) {
+            self.orders
+                .spawn(activation, due.clone(), place_order(activation.clone(), due));
+        }
+        Ok(Next::After(POLL_INTERVAL))
     }
 }
 
-/// Orders a certificate and stores the result. Returns `due`.
-async fn place_order(context: &Context, term: &TermHandle, due: DueCertificate) -> DueCertificate {
-    AcmeOrder {
-        context,
-        term,
+/// Orders a certificate and stores the result.
+async fn place_order(activation: Activation, due: DueCertificate) {
+    let order = AcmeOrder {
+        context: &activation.context,
+        term: &activation.term,
         due: &due,
-    }
-    .renew()
-    .await;
-    due
+    };
+    order.renew().await;
 }
 
 /// One ACME order.

@@ -17,12 +17,16 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tracing::Instrument;
 
-use super::announcement::announce_leader;
+use super::announcement::AnnounceLeader;
 use super::usage::{USAGE_INTERVAL, record_usage};
 use super::warm_cache::{Prepared, WarmCache};
 use crate::context::Context;
 use crate::context::term::{EventLoopLag, ReplySender, TermHandle, WriteRequest, first_scan_delay};
 use crate::context::watch_engine::next_update;
+use crate::runner::{Runner, spawn_detached};
+
+/// The name of the controller among the leader's tasks.
+pub const CONTROLLER: &str = "controller";
 
 /// Maximum interval between checks of leases and timers.
 const TICK_MAX: DurationMs = DurationMs(100);
@@ -42,6 +46,7 @@ pub async fn lead(
     term: Arc<TermHandle>,
     reports: mpsc::Receiver<Vec<Op>>,
     warm_cache: WarmCache,
+    runner: Runner,
 ) {
     let Some(Prepared { state, fleet, feed }) = warm_cache.take_over().await else {
         return;
@@ -61,7 +66,7 @@ pub async fn lead(
             leases.extend(node.id, deadline);
         }
     }
-    term.spawn(announce_leader(context.clone(), term.clone()));
+    runner.start::<AnnounceLeader>();
     let delay = first_scan_delay(&state);
     let resume_at = (delay > DurationMs::ZERO).then(|| context.env.monotonic() + delay);
     let mut driver = Driver {
@@ -254,7 +259,8 @@ impl Driver {
         self.usage_due_at = now + USAGE_INTERVAL;
         let measured = self.controller.average_usage(now);
         if !measured.is_empty() {
-            self.usage_task = Some(task::spawn(record_usage(self.context.clone(), measured)));
+            let recording = record_usage(self.context.clone(), measured);
+            self.usage_task = Some(spawn_detached(&self.context, CONTROLLER, recording));
         }
     }
 

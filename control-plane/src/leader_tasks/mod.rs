@@ -1,5 +1,5 @@
 //! The leader's tasks for one term: the controller, the fan-out of changes, image pulls, certificate renewal and key rotation. The
-//! state that they share with the sessions is in `context::term`, whose `TermHandle::spawn` ends them with the term.
+//! state that they share with the sessions is in `context::term`, and `runner` runs them.
 
 mod acme_client;
 mod acme_problem;
@@ -20,17 +20,17 @@ mod volumes;
 mod warm_cache;
 mod watches;
 
-pub use addresses::allocate_addresses;
-pub use certificates::renew_certificates;
-pub use controller::lead;
+pub use addresses::AllocateAddresses;
+pub use certificates::RenewCertificates;
+pub use controller::{CONTROLLER, lead};
 pub use fanout::fan_out_changes;
-pub use ingress_drains::end_ingress_drains;
-pub use previous_lease::expire_previous_lease;
-pub use pulls::pull_images;
+pub use ingress_drains::EndIngressDrains;
+pub use previous_lease::ExpirePreviousLease;
+pub use pulls::PullImages;
 pub(crate) use pulls::{find_in_cluster, transfer};
-pub use servers::publish_servers;
-pub use tunnels::rotate_tunnel_keys;
-pub use volume_backups::back_up_volumes;
-pub use volumes::remove_volumes;
+pub use servers::{PublishServers, PublishUnreachable};
+pub use tunnels::RotateTunnelKeys;
+pub use volume_backups::{BackUpVolumes, InheritBackupPolicies};
+pub use volumes::{DeleteVolumes, EmptyTrash, PurgeCopies, RenameVolumes};
 pub use warm_cache::WarmCache;
-pub use watches::collect_watches;
+pub use watches::CollectWatches;

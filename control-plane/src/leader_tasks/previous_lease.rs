@@ -1,34 +1,50 @@
 //! Clears `ClusterConfig::previous_lease` once no node can hold a lease of that length.
 
-use std::sync::Arc;
-
 use gantry_leader::admission::{Decision, unchanged};
-use gantry_model::DurationMs;
+use gantry_model::{ApiError, DurationMs};
 use gantry_state::{Key, Object, Op, State, Transaction};
 
-use crate::context::Context;
+use crate::runner::{Activation, Next, Schedule, Task, Trigger};
 
-/// Interval between checks for a change. It also allows for a renewal that was decided just before one.
-const POLL_INTERVAL: DurationMs = DurationMs::secs(2);
+/// Allows for a renewal that was decided just before the lease was changed.
+const MARGIN: DurationMs = DurationMs::secs(2);
 
 /// Two clocks drift apart by less than one part in this many.
 const DRIFT_PARTS: u64 = 50;
 
-/// Runs until the term ends.
-pub async fn expire_previous_lease(context: Arc<Context>) {
-    loop {
-        let (previous, modified) = {
-            let state = context.raft.shared_state();
-            let previous = state.cluster().and_then(|cluster| cluster.config.previous_lease);
-            (previous.unwrap_or_default(), state.modified(&Key::Cluster))
+/// Waits for the previous lease after each write of the cluster record, because the lease may have been raised and lowered again.
+#[derive(Default)]
+pub struct ExpirePreviousLease {
+    /// The revision of that write.
+    modified: u64,
+    /// When it was first seen, on the monotonic clock.
+    seen_at: DurationMs,
+}
+
+#[tonic::async_trait]
+impl Task for ExpirePreviousLease {
+    fn schedule(&self) -> Schedule {
+        Schedule::new("previous-lease", Trigger::Changes(|change| change.key == Key::Cluster))
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let context = &activation.context;
+        let state = context.raft.shared_state();
+        let Some(previous) = state.cluster().and_then(|cluster| cluster.config.previous_lease) else {
+            return Ok(Next::Idle);
         };
-        tokio::time::sleep((previous + DurationMs(previous.0 / DRIFT_PARTS) + POLL_INTERVAL).to_std()).await;
-        if previous == DurationMs::ZERO {
-            continue;
+        let now = context.env.monotonic();
+        let modified = state.modified(&Key::Cluster);
+        if modified != self.modified {
+            self.modified = modified;
+            self.seen_at = now;
+        }
+        let expires_at = self.seen_at + previous + DurationMs(previous.0 / DRIFT_PARTS) + MARGIN;
+        if now < expires_at {
+            return Ok(Next::Within(expires_at.saturating_sub(now).to_std()));
         }
         let decide = |state: &State| {
             let mut transaction = Transaction::new(context.env.now(), Vec::new());
-            // Any write of the record restarts the wait, because the lease may have been raised and lowered again.
             if state.modified(&Key::Cluster) == modified {
                 let mut cluster = context.cluster(state)?.clone();
                 cluster.config.previous_lease = None;
@@ -37,8 +53,7 @@ pub async fn expire_previous_lease(context: Arc<Context>) {
             }
             Ok(Decision::from(transaction))
         };
-        if let Err(error) = context.commit(decide).await {
-            tracing::warn!(%error, "failed to record that the previous lease has expired; retrying");
-        }
+        context.commit(decide).await?;
+        Ok(Next::Idle)
     }
 }

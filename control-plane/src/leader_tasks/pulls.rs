@@ -9,8 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use gantry_leader::catalog::record_pull;
 use gantry_leader::image_access;
 use gantry_leader::tasks::pulls::{Pull, awaiting_images};
@@ -19,10 +17,9 @@ use gantry_model::{ApiError, Digest, ErrorCode, ImageReference, ServiceId, Times
 use gantry_proto::Convert;
 use gantry_proto::api::PullImageRequest;
 use gantry_proto::internal::PutManifestRequest;
-use gantry_raft::Update;
 use gantry_registry_client::FetchedManifest;
 use gantry_rpc::status::to_error;
-use gantry_state::{Object, State};
+use gantry_state::{Change, Object, State};
 use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
 
@@ -30,8 +27,8 @@ use crate::agents::client::{agent, engine};
 use crate::agents::image_resolver::{self, credentials};
 use crate::agents::node_images;
 use crate::context::Context;
-use crate::context::watch_engine::{next_update, ticks};
 use crate::registry::resolve_cluster_reference;
+use crate::runner::{Activation, Changes, Jobs, Next, Schedule, Task, Trigger};
 use crate::signatures;
 
 /// Maximum concurrent pulls in the cluster.
@@ -55,36 +52,63 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Wait before another attempt if a result could not be stored.
 const STORE_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Pulls images until the term ends.
-pub async fn pull_images(context: Arc<Context>) {
-    let context: &Context = &context;
-    let (state, mut feed) = context.raft.watch_from();
-    let mut queue = Queue::default();
-    queue.resync(&state);
-    drop(state);
-    let resolutions = Semaphore::new(RESOLUTIONS_MAX);
-    let mut attempts = FuturesUnordered::new();
-    let mut poll = ticks(POLL_INTERVAL);
-    loop {
-        tokio::select! {
-            update = next_update(context, &mut feed) => match update {
-                Some(Update::Changes { changes, .. }) => {
-                    let written = changes.iter().filter_map(|change| change.after.as_deref());
-                    if !queue.note(written) {
-                        continue;
-                    }
-                }
-                Some(Update::Reset { state }) => queue.resync(&state),
-                None => return,
-            },
-            Some(service) = attempts.next() => {
-                queue.running.remove(&service);
-            }
-            _ = poll.tick(), if !queue.waiting.is_empty() => {}
+/// Starts the pulls that are due.
+pub struct PullImages {
+    queue: Queue,
+    attempts: Jobs<ServiceId>,
+    resolutions: Arc<Semaphore>,
+}
+
+impl Default for PullImages {
+    fn default() -> Self {
+        Self {
+            queue: Queue::default(),
+            attempts: Jobs::default(),
+            resolutions: Arc::new(Semaphore::new(RESOLUTIONS_MAX)),
         }
-        for running in queue.start_due(&context.raft.state(), context.env.now()) {
-            attempts.push(attempt(context, running, &resolutions));
+    }
+}
+
+#[tonic::async_trait]
+impl Task for PullImages {
+    fn schedule(&self) -> Schedule {
+        Schedule::new(
+            "image-pulls",
+            Trigger::Changes(|change| waiting_service(change).is_some()),
+        )
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let context = &activation.context;
+        // Before the state is read, which must have their results.
+        for attempt in self.attempts.take_finished() {
+            self.queue.running.remove(&attempt.key);
         }
+        let (state, changes) = activation.take_changes().await;
+        match changes {
+            Changes::Known(changes) => self.queue.waiting.extend(changes.iter().filter_map(waiting_service)),
+            Changes::Unknown => self.queue.resync(&state),
+        }
+        for running in self.queue.start_due(&state, context.env.now()) {
+            let service = running.pull.service;
+            let context = context.clone();
+            let resolutions = self.resolutions.clone();
+            let attempting = async move { attempt(&context, running, &resolutions).await };
+            self.attempts.spawn(activation, service, attempting);
+        }
+        Ok(match self.queue.waiting.is_empty() {
+            true => Next::Idle,
+            false => Next::Within(POLL_INTERVAL),
+        })
+    }
+}
+
+/// Returns the service that waits for a pull after a change, if any.
+fn waiting_service(change: &Change) -> Option<ServiceId> {
+    match change.after.as_deref()? {
+        Object::Service(service) if service.next_pull().is_some() => Some(service.id),
+        Object::Replica(replica) if awaiting_images(replica).next().is_some() => Some(replica.service),
+        _ => None,
     }
 }
 
@@ -111,21 +135,6 @@ impl Queue {
             .replicas()
             .filter(|replica| awaiting_images(replica).next().is_some());
         self.waiting.extend(waiting.map(|replica| replica.service));
-    }
-
-    /// Notes the written services that wait for a pull. Returns whether there were any.
-    fn note<'a>(&mut self, written: impl Iterator<Item = &'a Object>) -> bool {
-        let mut any = false;
-        for object in written {
-            let service = match object {
-                Object::Service(service) if service.next_pull().is_some() => service.id,
-                Object::Replica(replica) if awaiting_images(replica).next().is_some() => replica.service,
-                _ => continue,
-            };
-            self.waiting.insert(service);
-            any = true;
-        }
-        any
     }
 
     /// Cancels the pulls that are no longer needed, and returns those to start.
@@ -174,8 +183,8 @@ impl Queue {
     }
 }
 
-/// Makes one attempt and stores its result. Returns the service.
-async fn attempt(context: &Context, running: Running, resolutions: &Semaphore) -> ServiceId {
+/// Makes one attempt and stores its result.
+async fn attempt(context: &Context, running: Running, resolutions: &Semaphore) {
     let Running { pull, turn, obsolete } = running;
     let env = context.env.as_ref();
     let cluster_name = resolve_cluster_reference(context, &pull.reference.to_string());
@@ -186,7 +195,7 @@ async fn attempt(context: &Context, running: Running, resolutions: &Semaphore) -
             .run_until_cancelled(obtain(context, &pull, &turn, resolutions))
             .await
         {
-            None => return pull.service,
+            None => return,
             Some(Ok(digest)) => {
                 let store = |state: &State| record_pull(state, env, &pull, &digest);
                 context.commit_unchecked(store).await.map(drop)
@@ -202,7 +211,6 @@ async fn attempt(context: &Context, running: Running, resolutions: &Semaphore) -
             tokio::time::sleep(STORE_BACKOFF).await;
         }
     }
-    pull.service
 }
 
 /// Completes a pull from the cluster's own registry.

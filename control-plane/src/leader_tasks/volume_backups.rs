@@ -4,17 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use gantry_kube_translate::{inherit_backup_policy, track_csi_backups};
 use gantry_leader::volumes::backups;
 use gantry_model::limits::{NAMESPACE_BACKUPS_MAX, NODE_BACKUPS_MAX};
-use gantry_model::{Name, NodeId, Timestamp};
+use gantry_model::{ApiError, Name, NodeId, Timestamp};
 use gantry_state::{Key, State, Transaction};
 
 use crate::agents::volume_backups::{self, BackupOptions};
 use crate::context::Context;
-use crate::context::watch_engine::{ticks, until_newer};
+use crate::runner::{Activation, Jobs, Next, Pause, Schedule, Task, Trigger};
 
 /// Interval between checks for backups that are due.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -28,18 +26,25 @@ const RUNNING_PER_NAMESPACE_MAX: usize = 48;
 /// The node and namespace of each running backup, by the key of its volume.
 type Running = BTreeMap<String, (NodeId, Name)>;
 
-/// Runs backups until the term ends.
-pub async fn back_up_volumes(context: Arc<Context>) {
-    tokio::join!(run_due(&context), follow_claims(&context));
+/// Gives each volume that has changed the backup policy of its claim, unless a workload carries one, and maintains the records of CSI
+/// volumes.
+#[derive(Default)]
+pub struct InheritBackupPolicies {
+    /// The revision up to which all volumes have been checked.
+    checked: u64,
 }
 
-/// Gives each volume that has changed the backup policy of its claim, unless a workload carries one, and maintains the records of CSI
-/// volumes. Never returns.
-async fn follow_claims(context: &Context) {
-    let mut checked = 0;
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        until_newer(context, checked).await;
+#[tonic::async_trait]
+impl Task for InheritBackupPolicies {
+    fn schedule(&self) -> Schedule {
+        Schedule::new("backup-policies", Trigger::Revision)
+            .with_delay(POLL_INTERVAL)
+            .with_pause(Pause::fixed(POLL_INTERVAL))
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let context = &activation.context;
+        let checked = self.checked;
         let revision = context.raft.shared_state().revision();
         let step = |state: &State| {
             let now = context.env.now();
@@ -49,36 +54,45 @@ async fn follow_claims(context: &Context) {
             let found = found.or_else(|| track_csi_backups(state, now, checked));
             found.unwrap_or_else(|| Transaction::new(now, Vec::new()))
         };
-        let mut result = Ok(true);
-        while matches!(result, Ok(true)) {
-            result = context.commit_step(step).await;
+        if context.commit_step(step).await? {
+            return Ok(Next::Again);
         }
-        match result {
-            Ok(_) => checked = revision,
-            Err(error) => tracing::warn!(%error, "failed to store the backup policy of a claim; retrying"),
-        }
+        self.checked = revision;
+        Ok(Next::Idle)
     }
 }
 
-/// Never returns.
-async fn run_due(context: &Context) {
-    let mut running = Running::new();
-    let mut calls = FuturesUnordered::new();
-    let mut poll = ticks(POLL_INTERVAL);
-    loop {
-        tokio::select! {
-            Some(key) = calls.next() => {
-                running.remove::<String>(&key);
-            }
-            _ = poll.tick() => {
-                let state = context.raft.state();
-                let now = context.env.now();
-                let due = backups::due(&state, now).into_iter().map(|due| (due.key, Some(due.due_at)));
-                let checks = backups::due_checks(&state, now).into_iter().map(|key| (key, None));
-                let admitted = due.chain(checks).filter(|(key, _)| admit(&state, &mut running, key));
-                calls.extend(admitted.map(|(key, due_at)| run(context, key, due_at)));
+/// Starts the backups and checks that are due.
+#[derive(Default)]
+pub struct BackUpVolumes {
+    running: Running,
+    calls: Jobs<String>,
+}
+
+#[tonic::async_trait]
+impl Task for BackUpVolumes {
+    fn schedule(&self) -> Schedule {
+        Schedule::new("volume-backups", Trigger::None).with_delay(POLL_INTERVAL)
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let context = &activation.context;
+        for call in self.calls.take_finished() {
+            self.running.remove(&call.key);
+        }
+        let state = context.raft.state();
+        let now = context.env.now();
+        let due = backups::due(&state, now)
+            .into_iter()
+            .map(|due| (due.key, Some(due.due_at)));
+        let checks = backups::due_checks(&state, now).into_iter().map(|key| (key, None));
+        for (key, due_at) in due.chain(checks) {
+            if admit(&state, &mut self.running, &key) {
+                self.calls
+                    .spawn(activation, key.clone(), run(context.clone(), key, due_at));
             }
         }
+        Ok(Next::After(POLL_INTERVAL))
     }
 }
 
@@ -107,7 +121,7 @@ fn has_room(running: &Running, node: NodeId, namespace: &Name) -> bool {
 }
 
 /// Makes the backup that is due at `due_at`, or else a check.
-async fn run(context: &Context, key: String, due_at: Option<Timestamp>) -> String {
+async fn run(context: Arc<Context>, key: String, due_at: Option<Timestamp>) {
     let options = BackupOptions {
         due_at,
         ..BackupOptions::default()
@@ -115,14 +129,13 @@ async fn run(context: &Context, key: String, due_at: Option<Timestamp>) -> Strin
     let (action, result) = match due_at {
         Some(_) => (
             "back up",
-            volume_backups::back_up(context, &key, options).await.map(drop),
+            volume_backups::back_up(&context, &key, options).await.map(drop),
         ),
-        None => ("check the snapshots of", volume_backups::check(context, &key).await),
+        None => ("check the snapshots of", volume_backups::check(&context, &key).await),
     };
     if let Err(error) = result {
         tracing::warn!(%error, volume = key, "failed to {action} a volume");
     }
-    key
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! Has the nodes delete and rename volumes, and remove expendable copies. `gantry_leader::volumes` decides each step.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -20,7 +19,7 @@ use crate::agents::node_queues::NodeQueues;
 use crate::agents::node_volumes;
 use crate::context::Context;
 use crate::context::retries::Retries;
-use crate::context::watch_engine::until_newer;
+use crate::runner::{Activation, Next, Pause, Schedule, Task, Trigger};
 
 /// Minimum interval between checks for deleted volumes. A check reads one index entry unless there are any.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -40,23 +39,23 @@ const NODE_TIME_MAX: Duration = Duration::from_secs(90);
 /// Number of poll intervals for which a node's report of a removal is awaited.
 const REPORT_POLLS_MAX: usize = 50;
 
-/// Carries out deletions until the term ends.
-pub async fn remove_volumes(context: Arc<Context>) {
-    tokio::join!(
-        delete_volumes(&context),
-        rename_volumes(&context),
-        empty_trash(&context),
-        purge_copies(&context)
-    );
+/// Has the nodes remove the data of deleted volumes.
+#[derive(Default)]
+pub struct DeleteVolumes {
+    retries: Retries<String>,
 }
 
-/// Never returns.
-async fn delete_volumes(context: &Context) {
-    let mut idle_at = None;
-    let mut retries = Retries::new();
-    loop {
-        let needed = next_needed(context, &mut idle_at, due_deletions).await;
-        let due = retries.due(needed, record_key, context.env.as_ref());
+#[tonic::async_trait]
+impl Task for DeleteVolumes {
+    fn schedule(&self) -> Schedule {
+        Schedule::new("volume-deletions", Trigger::Revision).with_pause(Pause::fixed(POLL_INTERVAL))
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let context = &activation.context;
+        let needed = due_deletions(&context.raft.shared_state());
+        let next = next_check(&needed);
+        let due = self.retries.due(needed, record_key, context.env.as_ref());
         let mut queues = NodeQueues::new();
         for record in &due {
             queues.push(record.node, record_key(record), advance(context, record).boxed());
@@ -64,41 +63,45 @@ async fn delete_volumes(context: &Context) {
         let failures = queues.run(NODE_TIME_MAX).await;
         for (key, error) in failures {
             tracing::warn!(%error, volume = key, "failed to remove a deleted volume; retrying");
-            retries.postpone(key, context.env.as_ref());
+            self.retries.postpone(key, context.env.as_ref());
         }
+        Ok(next)
     }
 }
 
-/// Never returns.
-async fn rename_volumes(context: &Context) {
-    let mut idle_at = None;
-    let mut retries = Retries::new();
-    loop {
-        let needed = next_needed(context, &mut idle_at, due_renames).await;
-        let due = retries.due(needed, record_key, context.env.as_ref());
-        for record in due {
+/// Has the nodes rename retained volumes.
+#[derive(Default)]
+pub struct RenameVolumes {
+    retries: Retries<String>,
+}
+
+#[tonic::async_trait]
+impl Task for RenameVolumes {
+    fn schedule(&self) -> Schedule {
+        Schedule::new("volume-renames", Trigger::Revision).with_pause(Pause::fixed(POLL_INTERVAL))
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let context = &activation.context;
+        let needed = due_renames(&context.raft.shared_state());
+        let next = next_check(&needed);
+        for record in self.retries.due(needed, record_key, context.env.as_ref()) {
             if let Err(error) = advance_rename(context, &record).await {
                 tracing::warn!(%error, volume = record.key, "failed to rename a retained volume; retrying");
-                retries.postpone(record.key, context.env.as_ref());
+                self.retries.postpone(record.key, context.env.as_ref());
             }
         }
+        Ok(next)
     }
 }
 
-/// Waits for the next check and returns its result. `idle_at` is the revision of the last check if that found nothing.
-async fn next_needed(
-    context: &Context,
-    idle_at: &mut Option<u64>,
-    find: fn(&State) -> Vec<VolumeRecord>,
-) -> Vec<VolumeRecord> {
-    tokio::time::sleep(POLL_INTERVAL).await;
-    if let Some(revision) = *idle_at {
-        until_newer(context, revision).await;
+/// Polls while any volume needs a step, because its retry does not depend on the state.
+const fn next_check(needed: &[VolumeRecord]) -> Next {
+    if needed.is_empty() {
+        Next::Idle
+    } else {
+        Next::After(POLL_INTERVAL)
     }
-    let state = context.raft.shared_state();
-    let needed = find(&state);
-    *idle_at = needed.is_empty().then_some(state.revision());
-    needed
 }
 
 fn record_key(record: &VolumeRecord) -> String {
@@ -133,19 +136,27 @@ async fn advance_rename(context: &Context, record: &VolumeRecord) -> Result<(), 
     }
 }
 
-/// Never returns.
-async fn purge_copies(context: &Context) {
-    let mut retries = Retries::new();
-    loop {
-        tokio::time::sleep(PURGE_INTERVAL).await;
+/// Has the nodes remove expendable copies.
+#[derive(Default)]
+pub struct PurgeCopies {
+    retries: Retries<(NodeId, String)>,
+}
+
+#[tonic::async_trait]
+impl Task for PurgeCopies {
+    fn schedule(&self) -> Schedule {
+        Schedule::new("volume-copies", Trigger::None).with_delay(PURGE_INTERVAL)
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let context = &activation.context;
+        let retries = &mut self.retries;
         let now = context.clock_history.load().now_for(COPY_RETENTION);
         let needed = retention::expendable(&context.raft.state(), now);
         if retries.due(needed, copy_key, context.env.as_ref()).is_empty() {
-            continue;
+            return Ok(Next::After(PURGE_INTERVAL));
         }
-        let Ok(state) = context.raft.linearizable().await else {
-            continue;
-        };
+        let state = context.raft.linearizable().await?;
         let due = retries.due(retention::expendable(&state, now), copy_key, context.env.as_ref());
         drop(state);
         let mut queues = NodeQueues::new();
@@ -159,22 +170,26 @@ async fn purge_copies(context: &Context) {
             tracing::warn!(%error, copy = name, "failed to remove the copy of a volume; retrying");
             retries.postpone((node, name), context.env.as_ref());
         }
+        Ok(Next::After(PURGE_INTERVAL))
     }
 }
 
-/// Never returns.
-async fn empty_trash(context: &Context) {
-    loop {
+/// Removes the expired CSI volumes from the trash.
+#[derive(Default)]
+pub struct EmptyTrash;
+
+#[tonic::async_trait]
+impl Task for EmptyTrash {
+    fn schedule(&self) -> Schedule {
+        Schedule::new("volume-trash", Trigger::None)
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let context = &activation.context;
         let now = context.clock_history.load().now_for(COPY_RETENTION);
-        match context
-            .commit_step(|state| trash::expire(state, context.env.as_ref(), now))
-            .await
-        {
-            Ok(true) => continue,
-            Ok(false) => {}
-            Err(error) => tracing::warn!(%error, "failed to remove an expired volume from the trash; retrying"),
-        }
-        tokio::time::sleep(TRASH_INTERVAL).await;
+        let step = |state: &State| trash::expire(state, context.env.as_ref(), now);
+        let has_written = context.commit_step(step).await?;
+        Ok(Next::again_if(has_written, Next::After(TRASH_INTERVAL)))
     }
 }
 

@@ -8,7 +8,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use gantry_leader::watchers::Watch;
-use gantry_model::{ReplicaId, ServerId};
+use gantry_model::{ApiError, ReplicaId, ServerId};
 use gantry_proto::internal::AwaitWatchRequest;
 use gantry_proto::internal::raft_client::RaftClient;
 use gantry_rpc::Remote;
@@ -16,6 +16,7 @@ use tonic::transport::Channel;
 
 use crate::context::term::TermHandle;
 use crate::context::{Context, Timing, Watches};
+use crate::runner::{Activation, Jobs, Next, Pause, Schedule, Task, Trigger};
 
 /// Interval between rounds. A watched drain takes up to this much longer, and a watch that is younger may be missed.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -23,21 +24,37 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout of one request. A server that does not respond delays each round by this much.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Keeps [`Watches::cluster`] up to date on all servers until the term ends.
-/// The rounds pause while no server has or remembers a watch.
-pub async fn collect_watches(context: Arc<Context>, term: Arc<TermHandle>) {
-    let mut servers = term.servers.subscribe();
-    let is_empty = || context.watches.cluster.load().watches().next().is_none();
-    loop {
+/// Keeps [`Watches::cluster`] up to date on all servers. The rounds pause while no server has or remembers a watch.
+#[derive(Default)]
+pub struct CollectWatches {
+    /// The job that ends that pause.
+    waiting: Jobs<()>,
+}
+
+#[tonic::async_trait]
+impl Task for CollectWatches {
+    fn schedule(&self) -> Schedule {
+        Schedule::new("watches", Trigger::None).with_pause(Pause::fixed(POLL_INTERVAL))
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let Activation { context, term, .. } = activation;
+        self.waiting = Jobs::default();
+        let mut servers = term.servers.subscribe();
+        let is_empty = || context.watches.cluster.load().watches().next().is_none();
         let was_empty = is_empty();
-        let is_complete = collect(&context, &term).await;
-        tokio::time::sleep(POLL_INTERVAL).await;
-        if was_empty && is_complete && is_empty() {
+        let is_complete = collect(context, term).await;
+        if !(was_empty && is_complete && is_empty()) {
+            return Ok(Next::After(POLL_INTERVAL));
+        }
+        let context = context.clone();
+        self.waiting.spawn(activation, (), async move {
             tokio::select! {
                 () = until_watched(&context) => {}
                 Ok(()) = servers.changed() => {}
             }
-        }
+        });
+        Ok(Next::Idle)
     }
 }
 

@@ -1,12 +1,11 @@
 //! Sends the addresses and the revocations of a recovered cluster to its nodes and its former servers.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::join_all;
 use gantry_model::object::NodeStatus;
-use gantry_model::{NodeId, Timestamp};
+use gantry_model::{ApiError, NodeId, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::internal::recovery_client::RecoveryClient;
 use gantry_proto::internal::{AnnounceRecoveryReply, AnnounceRecoveryRequest};
@@ -15,6 +14,7 @@ use gantry_state::State;
 use tonic::transport::Channel;
 
 use crate::context::Context;
+use crate::runner::{Activation, Next, Schedule, Task, Trigger};
 
 /// Timeout of one announcement, including its connection.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,21 +33,29 @@ pub(crate) fn is_recent(state: &State, now: Timestamp) -> bool {
         .is_some_and(|recovery| Some(now.since(recovery.at)) < lifetime)
 }
 
-/// Announces a recent recovery to the former servers and to the nodes that are down, until the term ends.
-pub(crate) async fn announce_to_absent(context: Arc<Context>) {
-    loop {
+/// Announces a recent recovery to the former servers and to the nodes that are down.
+#[derive(Default)]
+pub(crate) struct AnnounceRecovery;
+
+#[tonic::async_trait]
+impl Task for AnnounceRecovery {
+    fn schedule(&self) -> Schedule {
+        Schedule::new("recovery-announcement", Trigger::None)
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let context = &activation.context;
         let state = context.raft.state();
         if !is_recent(&state, context.env.now()) {
-            return;
+            return Ok(Next::Idle);
         }
         let down = state.nodes().filter(|node| node.status == NodeStatus::Down);
         let down: Vec<NodeId> = down.map(|node| node.id).collect();
         tokio::join!(
-            to_former_servers(&context, &state),
-            to_nodes(&context, &state, down, false)
+            to_former_servers(context, &state),
+            to_nodes(context, &state, down, false)
         );
-        drop(state);
-        tokio::time::sleep(INTERVAL).await;
+        Ok(Next::After(INTERVAL))
     }
 }
 

@@ -13,6 +13,6 @@ pub(crate) mod liveness;
 pub(crate) mod lost_nodes;
 pub mod repairs;
 
-pub(crate) use self::announce::{announce_to_absent, is_recent};
+pub(crate) use self::announce::{AnnounceRecovery, is_recent};
 pub(crate) use self::fence::Fence;
 pub(crate) use self::hold::{await_sessions, confirm, hold};

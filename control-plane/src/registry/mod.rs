@@ -54,7 +54,7 @@ pub(crate) use contents::holders;
 #[cfg(test)]
 pub(crate) use contents::is_known;
 pub(crate) use grants::{authorize_fetch, locate_image};
-pub(crate) use replication::replicate_images;
+pub(crate) use replication::ReplicateImages;
 
 /// Timeout of a linearizable read before falling back to the local state, so that pulls work without a leader.
 const LINEARIZABLE_READ_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);

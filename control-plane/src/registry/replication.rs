@@ -9,16 +9,13 @@
 //! plan.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use gantry_env::ClockHistory;
 use gantry_leader::catalog::is_on_ready_node;
 use gantry_leader::image_nodes::{CopyTargets, ImageOwners};
 use gantry_model::object::{ClusterConfig, ImageRecord, Node, NodeStatus};
-use gantry_model::{Digest, DurationMs, ErrorCode, NodeId, Timestamp};
+use gantry_model::{ApiError, Digest, DurationMs, ErrorCode, NodeId, Timestamp};
 use gantry_proto::api::RemoveImageRequest;
 use gantry_proto::internal::PinImageRequest;
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
@@ -31,6 +28,7 @@ use super::uploads::UPLOAD_RETENTION;
 use crate::agents::client::{AgentChannel, agent, node_error};
 use crate::context::Context;
 use crate::context::retries::Retries;
+use crate::runner::{Activation, Jobs, Next, Schedule, Task, Trigger};
 
 /// Interval between checks for state changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -270,33 +268,6 @@ fn expired(state: &State, history: &ClockHistory, retained: &BTreeMap<Digest, St
         .collect()
 }
 
-/// Replicates images until the term ends.
-pub(crate) async fn replicate_images(context: Arc<Context>, term: u64) {
-    let mut replicator = ImageReplicator {
-        context: context.clone(),
-        term,
-        queue: ActionQueue::default(),
-        retries: Retries::new(),
-        planned_revision: 0,
-    };
-    let mut running = FuturesUnordered::new();
-    let mut polls = tokio::time::interval(POLL_INTERVAL);
-    polls.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            _ = polls.tick() => replicator.reconcile().await,
-            Some(action) = running.next() => replicator.finish(action),
-        }
-        while let Some(action) = replicator.queue.start_next() {
-            let context = context.clone();
-            running.push(async move {
-                perform(&context, &action).await;
-                action
-            });
-        }
-    }
-}
-
 /// Decides which actions run. Each copy has at most one at a time.
 #[derive(Default)]
 struct ActionQueue {
@@ -334,45 +305,73 @@ impl ActionQueue {
     }
 }
 
-struct ImageReplicator {
-    context: Arc<Context>,
-    term: u64,
+/// Replicates images.
+#[derive(Default)]
+pub(crate) struct ReplicateImages {
     queue: ActionQueue,
+    running: Jobs<ReplicationAction>,
     retries: Retries<ReplicationAction>,
     /// The revision of the last plan.
     planned_revision: u64,
+    /// When the next plan may be made, on the monotonic clock. The end of an action only starts the next one.
+    plan_at: Duration,
 }
 
-impl ImageReplicator {
-    async fn reconcile(&mut self) {
-        let state = self.context.raft.state();
-        let is_waiting = self.retries.has_due(self.context.env.as_ref())
+#[tonic::async_trait]
+impl Task for ReplicateImages {
+    fn schedule(&self) -> Schedule {
+        Schedule::new("image-replication", Trigger::None)
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let context = &activation.context;
+        for job in self.running.take_finished() {
+            self.queue.running.remove(&job.key.target());
+            // A successful action also stays in the plan, until the node's inventory shows its effect. That may never happen.
+            self.retries.postpone(job.key, context.env.as_ref());
+        }
+        let now = context.env.monotonic().to_std();
+        let mut expired = Vec::new();
+        if now >= self.plan_at {
+            self.plan_at = now + POLL_INTERVAL;
+            expired = self.reconcile(context);
+        }
+        while let Some(action) = self.queue.start_next() {
+            let context = context.clone();
+            self.running.spawn(
+                activation,
+                action.clone(),
+                async move { perform(&context, &action).await },
+            );
+        }
+        if !expired.is_empty() {
+            let transaction =
+                Transaction::new(context.env.now(), expired).requiring(Precondition::Term(activation.term.term));
+            context.raft.propose(transaction).await?;
+        }
+        Ok(Next::Within(self.plan_at.saturating_sub(now)))
+    }
+}
+
+impl ReplicateImages {
+    /// Queues the actions that are due, and returns the deletions of expired records.
+    fn reconcile(&mut self, context: &Context) -> Vec<Op> {
+        let state = context.raft.state();
+        let is_waiting = self.retries.has_due(context.env.as_ref())
             || state.counts().nodes_down > 0
             || state.images().any(|image| image.removing_since.is_some());
         if state.revision() == self.planned_revision && !is_waiting {
-            return;
+            return Vec::new();
         }
-        let plan = plan(&state, self.context.env.now(), &self.context.clock_history.load());
+        let plan = plan(&state, context.env.now(), &context.clock_history.load());
         self.planned_revision = state.revision();
-        if !plan.ops.is_empty() {
-            let transaction =
-                Transaction::new(self.context.env.now(), plan.ops).requiring(Precondition::Term(self.term));
-            if let Err(error) = self.context.raft.propose(transaction).await {
-                tracing::debug!(%error, "failed to delete expired registry records");
-            }
-        }
         let mut due = self
             .retries
-            .due(plan.actions, ReplicationAction::clone, self.context.env.as_ref());
+            .due(plan.actions, ReplicationAction::clone, context.env.as_ref());
         // Deletions are quick, and must not wait behind long transfers.
         due.sort_by_key(|action| matches!(action, ReplicationAction::Pin(..)));
         self.queue.replace(due);
-    }
-
-    fn finish(&mut self, action: ReplicationAction) {
-        self.queue.running.remove(&action.target());
-        // A successful action also stays in the plan, until the node's inventory shows its effect. That may never happen.
-        self.retries.postpone(action, self.context.env.as_ref());
+        plan.ops
     }
 }
 
@@ -422,6 +421,8 @@ async fn remove(agent: &mut NodeAgentClient<AgentChannel>, image: String) -> Res
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
     use gantry_model::net::Ipv4Net;
     use gantry_model::object::{

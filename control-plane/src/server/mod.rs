@@ -159,6 +159,7 @@ async fn serve(config: ServerConfig, keys: Keyring, shutdown: &CancellationToken
             ingress_writes: Default::default(),
             isolation: Default::default(),
             instruments: Default::default(),
+            task_statuses: Default::default(),
             peer_addresses,
             peer_builds,
             watches: Default::default(),

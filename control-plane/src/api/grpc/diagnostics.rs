@@ -84,6 +84,9 @@ impl DiagnosticsService {
         let mut report = diagnostics::report(&self.credentials, context.raft.versions(), directories).await;
         report.backup_schedule = context.backup_schedule.load().as_deref().cloned();
         report.is_recovering = context.raft.is_recovering();
+        if context.term.load().is_some() {
+            report.tasks = context.task_statuses.reports(context.env.monotonic());
+        }
         let data_dir = self.data_dir.clone();
         let listed = task::spawn_blocking(move || repairs::list(&data_dir)).await;
         report.repairs = listed.unwrap_or_default();

@@ -3,7 +3,6 @@
 //! **Invariant:** it has no timer while there is no such autoscaler.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt, stream};
@@ -13,8 +12,6 @@ use gantry_kube_translate::polled_autoscalers::{self, Evaluation, MetricQuery, Q
 use gantry_kube_translate::{ObjectKey, Write, api_services, verbs};
 use gantry_leader::admission::Decision;
 use gantry_model::ApiError;
-use gantry_model::resource::Kind;
-use gantry_raft::Topic;
 use gantry_reconcile::ScaleHistory;
 use gantry_state::State;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -23,7 +20,7 @@ use serde_json::Value;
 use super::catalog::Catalog;
 use super::{aggregation, metrics, scale};
 use crate::context::Context;
-use crate::context::watch_engine::Follower;
+use crate::runner::{Activation, Next, Pause, Schedule, Task, Trigger};
 
 /// Interval between two evaluations (`horizontal-pod-autoscaler-sync-period`).
 const INTERVAL: Duration = Duration::from_secs(15);
@@ -43,28 +40,38 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'
 /// The identity of the controller in Kubernetes.
 const USER: &str = "system:serviceaccount:kube-system:horizontal-pod-autoscaler";
 
-/// Evaluates the autoscalers until the term ends.
-pub async fn poll_autoscalers(context: Arc<Context>) {
-    let mut follower = Follower::new(&context, &[Topic::Resources(Kind::Generic)]);
-    let catalog = Catalog::default();
-    let mut histories = BTreeMap::<String, ScaleHistory>::new();
-    loop {
-        let autoscalers = polled_autoscalers::all(&follower.state().await);
+/// Evaluates the autoscalers.
+#[derive(Default)]
+pub struct PollAutoscalers {
+    catalog: Catalog,
+    /// By the uid of the autoscaler.
+    histories: BTreeMap<String, ScaleHistory>,
+}
+
+#[tonic::async_trait]
+impl Task for PollAutoscalers {
+    fn schedule(&self) -> Schedule {
+        Schedule::new("polled-autoscalers", Trigger::GENERIC_RESOURCES).with_pause(Pause::fixed(PAUSE))
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let context = &activation.context;
+        let autoscalers = polled_autoscalers::all(&context.raft.state());
         if autoscalers.is_empty() {
-            histories.clear();
-            if follower.changed_after(PAUSE).await.is_err() {
-                return;
-            }
-            continue;
+            self.histories.clear();
+            return Ok(Next::Idle);
         }
-        let types = catalog.all(&context.raft.state());
+        let types = self.catalog.all(&context.raft.state());
         let mut steps = Vec::new();
         for autoscaler in &autoscalers {
-            let history = histories.remove(autoscaler.text("metadata.uid")).unwrap_or_default();
-            steps.push(step(&context, &types, autoscaler, history).boxed());
+            let history = self
+                .histories
+                .remove(autoscaler.text("metadata.uid"))
+                .unwrap_or_default();
+            steps.push(step(context, &types, autoscaler, history).boxed());
         }
-        histories = stream::iter(steps).buffer_unordered(CONCURRENT_MAX).collect().await;
-        tokio::time::sleep(INTERVAL).await;
+        self.histories = stream::iter(steps).buffer_unordered(CONCURRENT_MAX).collect().await;
+        Ok(Next::After(INTERVAL))
     }
 }
 

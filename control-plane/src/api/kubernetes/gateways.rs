@@ -2,19 +2,18 @@
 //!
 //! **Invariant:** it has no timer, and holds nothing while the cluster has no definition of that API.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use gantry_env::Backoff;
 use gantry_kube_translate::gateway::{Controller, is_installed};
+use gantry_model::ApiError;
 use gantry_model::panic::contain;
 use gantry_model::resource::Kind;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_raft::Topic;
-use gantry_state::{Outcome, Precondition, State, Table};
+use gantry_state::{Change, Outcome, Precondition, State, Table};
 
-use crate::context::watch_engine::Follower;
 use crate::context::{Context, Cost};
+use crate::runner::{Activation, Changes, Next, Schedule, Task, Trigger};
 
 /// What the controller reads. Replicas and their statuses are not among it.
 const TOPICS: [Topic; 10] = [
@@ -33,63 +32,46 @@ const TOPICS: [Topic; 10] = [
 /// Delays after consecutive failed steps.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_secs(5));
 
-/// Runs the controller whenever the Gateway API is installed, until the term ends.
-pub async fn control_gateways(context: Arc<Context>, term: u64) {
-    let mut definitions = Follower::new(&context, &[Topic::Resources(Kind::Generic)]);
-    loop {
-        let is_needed = is_installed(&definitions.state().await);
-        let is_running = match is_needed {
-            true => run(&context, term).await,
-            false => definitions.changed().await.is_ok(),
-        };
-        if !is_running {
-            return;
-        }
-    }
+/// Runs the controller whenever the Gateway API is installed.
+#[derive(Default)]
+pub struct ControlGateways {
+    controller: Option<Controller>,
 }
 
-/// Runs a controller until the API is removed or it has missed changes. Returns whether the server still runs.
-async fn run(context: &Arc<Context>, term: u64) -> bool {
-    let mut follower = Follower::new(context, &TOPICS);
-    let (mut controller, mut observed) = {
-        let state = follower.state().await;
-        (Controller::new(&state), state.revision())
-    };
-    let mut retry = RETRY;
-    loop {
-        let state = follower.state().await;
-        let Some((changes, _)) = context.raft.resource_history().after(&TOPICS, observed, usize::MAX) else {
-            return true;
-        };
-        observed = state.revision();
-        for change in changes.into_iter().filter(|change| change.revision <= observed) {
-            controller.observe(&change);
+#[tonic::async_trait]
+impl Task for ControlGateways {
+    fn schedule(&self) -> Schedule {
+        Schedule::new("gateways", Trigger::Changes(is_read)).with_retry(RETRY)
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let (state, changes) = activation.take_changes().await;
+        match (&mut self.controller, changes) {
+            (Some(controller), Changes::Known(changes)) => changes.iter().for_each(|change| controller.observe(change)),
+            (None, _) | (_, Changes::Unknown) => {
+                self.controller = is_installed(&state).then(|| Controller::new(&state))
+            }
         }
-        if !controller.has_work() {
+        let Some(controller) = self.controller.as_mut().filter(|controller| controller.has_work()) else {
             if !is_installed(&state) {
-                return true;
+                self.controller = None;
             }
-            drop(state);
-            if follower.changed().await.is_err() {
-                return false;
-            }
-        } else if let Err(error) = step(context, term, &mut controller, state).await {
-            if error.code != ErrorCode::Conflict {
-                tracing::warn!(%error, "failed to apply objects of the Gateway API; retrying");
-            }
-            controller.retry();
-            tokio::time::sleep(retry.next_delay(context.env.as_ref())).await;
-        } else {
-            retry.reset();
-            tokio::task::yield_now().await;
-        }
+            return Ok(Next::Idle);
+        };
+        let result = step(&activation.context, activation.term.term, controller, &state).await;
+        result.inspect_err(|_| controller.retry())?;
+        Ok(Next::Again)
     }
 }
 
-async fn step(context: &Context, term: u64, controller: &mut Controller, state: State) -> Result<(), ApiError> {
+fn is_read(change: &Change) -> bool {
+    Topic::of(&change.key).is_some_and(|topic| TOPICS.contains(&topic))
+}
+
+async fn step(context: &Context, term: u64, controller: &mut Controller, state: &State) -> Result<(), ApiError> {
     let ports = context.server_ports();
     let decide = || {
-        let step = || controller.step(&state, context.env.as_ref(), &ports);
+        let step = || controller.step(state, context.env.as_ref(), &ports);
         contain(step).map_err(|panic| ApiError::internal("", panic.to_string()))
     };
     let transaction = context.isolation.run(Cost::High, decide).await?;

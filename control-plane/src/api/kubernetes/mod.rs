@@ -48,13 +48,13 @@ use gantry_kube_objects::types::Access;
 use gantry_kube_objects::{KubeKind, Status, custom};
 use gantry_rpc::Caller;
 
+pub use self::aggregation::{CheckApiServices, CollectAggregated, await_dependents, delete_contents};
 use self::aggregation::{DocumentKind, Documents};
-pub use self::aggregation::{await_dependents, check_api_services, collect_aggregated, delete_contents};
-pub use self::autoscalers::poll_autoscalers;
+pub use self::autoscalers::PollAutoscalers;
 use self::catalog::Catalog;
 use self::cursors::Cursors;
 use self::encoding::Encoding;
-pub use self::gateways::control_gateways;
+pub use self::gateways::ControlGateways;
 use self::hub::Hubs;
 use self::request::Request;
 use self::route::{Query, Target, Verb};

@@ -6,6 +6,7 @@
 mod cluster;
 mod discovery;
 mod raft;
+pub(crate) mod tasks;
 mod volumes;
 mod workloads;
 
@@ -121,6 +122,7 @@ impl Exporter {
             cluster::describe_totals(&mut scrape, &state);
             if is_leader {
                 cluster::describe_nodes(&mut scrape, &state);
+                tasks::describe(&mut scrape, context.task_statuses.reports(context.env.monotonic()));
             }
         }
         if is_leader {

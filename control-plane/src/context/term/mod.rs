@@ -322,7 +322,7 @@ impl TermHandle {
         }
     }
 
-    /// Runs a task until it ends or the term does.
+    /// Runs a future until it ends or the term does. It is for `runner`, which also catches the panics of a task.
     pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         task::spawn(self.ended.clone().run_until_cancelled_owned(work));
     }

@@ -111,12 +111,6 @@ pub fn ticks(period: Duration) -> Interval {
     interval
 }
 
-/// Waits until the state is newer than a revision. It lets a periodic task that has found nothing to do rest in an idle cluster.
-pub async fn until_newer(context: &Context, revision: u64) {
-    let mut applied = context.raft.revision();
-    drop(applied.wait_for(|applied| *applied > revision).await);
-}
-
 /// Returns the next update of a feed; `None` when the server stops. A feed that has fallen behind is replaced. Cancel-safe.
 pub async fn next_update(context: &Context, feed: &mut ChangeFeed) -> Option<Update> {
     match feed.next().await {

@@ -11,7 +11,7 @@ mod history;
 mod outbox;
 mod selectors;
 
-pub use follower::{Follower, Wake, next_update, ticks, until_newer};
+pub use follower::{Follower, Wake, next_update, ticks};
 pub use history::{offload, rewind, unchanged_until};
 pub use outbox::{Outbox, ResponseStream};
 pub use selectors::reserve_selectors;

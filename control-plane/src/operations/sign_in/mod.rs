@@ -7,5 +7,5 @@ pub mod sessions;
 mod shares;
 
 pub use flow::{finish, options, start};
-pub use recheck::recheck_sessions;
+pub use recheck::RecheckSessions;
 pub use sessions::sign_out;

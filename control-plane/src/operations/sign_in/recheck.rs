@@ -21,17 +21,17 @@ use gantry_auth::{Principal, verb};
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::audit::AuditRecord;
 use gantry_model::sign_in::{Provider, ProviderGrant, ProviderToken, Session};
-use gantry_model::{Bytes64, DurationMs, Name, Timestamp};
-use gantry_raft::Topic;
-use gantry_rpc::task;
+use gantry_model::{ApiError, Bytes64, DurationMs, Name, Timestamp};
 use gantry_state::{Op, State, Table, Transaction};
 use hyper::StatusCode;
 use tokio::task::JoinHandle;
 
 use super::sessions;
 use crate::context::Context;
-use crate::context::watch_engine::Follower;
 use crate::oidc::{Client, OidcError, Profile, Tokens};
+use crate::runner::{Activation, Next, Pause, Schedule, Task, Trigger, spawn_detached};
+
+const NAME: &str = "sign-in-sessions";
 
 /// Minimum time between two passes, each of which visits every session.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -45,24 +45,29 @@ const RETRY_MAX: DurationMs = DurationMs::secs(60);
 /// How often an answer is proposed. Each attempt waits for an election by itself.
 const STORE_ATTEMPTS: usize = 5;
 
-/// Runs for one term.
-pub async fn recheck_sessions(context: Arc<Context>) {
-    let mut follower = Follower::new(&context, &[Topic::Table(Table::SignIn)]);
-    // One task per provider, so that one that hangs does not delay the others.
-    let mut batches: BTreeMap<Name, JoinHandle<()>> = BTreeMap::new();
-    loop {
-        if let Err(error) = context
+/// Has the sessions confirmed when they are due.
+#[derive(Default)]
+pub struct RecheckSessions {
+    /// One batch per provider, so that one that hangs does not delay the others. A batch outlives the term.
+    batches: BTreeMap<Name, JoinHandle<()>>,
+}
+
+#[tonic::async_trait]
+impl Task for RecheckSessions {
+    fn schedule(&self) -> Schedule {
+        Schedule::new(NAME, Trigger::Changes(|change| change.key.table() == Table::SignIn))
+            .with_pause(Pause::fixed(PAUSE))
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let context = &activation.context;
+        let deleted = context
             .commit_step(|state| delete_ended(state, context.env.now()))
-            .await
-        {
-            tracing::warn!(%error, "failed to delete expired sessions; retrying");
-        }
-        let next_at = start_batches(&context, &follower.state().await, &mut batches);
-        tokio::time::sleep(PAUSE).await;
-        let wait = next_at.map_or(Duration::MAX, |at| at.since(context.env.now()).to_std());
-        if let Ok(Err(_)) = tokio::time::timeout(wait, follower.changed()).await {
-            return;
-        }
+            .await;
+        // The other sessions need their confirmations even if that has failed.
+        let next_at = start_batches(context, &context.raft.state(), &mut self.batches);
+        deleted?;
+        Ok(next_at.map_or(Next::Idle, |at| Next::Within(at.since(context.env.now()).to_std())))
     }
 }
 
@@ -86,7 +91,7 @@ fn start_batches(
         {
             batches
                 .entry(provider.name.clone())
-                .or_insert_with(|| task::spawn(run_batch(context.clone(), provider.clone())));
+                .or_insert_with(|| spawn_detached(context, NAME, run_batch(context.clone(), provider.clone())));
         }
     }
     state.sessions().map(Session::due_at).min()

@@ -1,20 +1,19 @@
 //! Answers the questions of the collectors in the background, so that a webhook or server that hangs delays only what waits for it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use futures::FutureExt;
 use gantry_kube_objects::Status;
 use gantry_kube_translate::{Check, Verdict, api_services};
 use gantry_model::DurationMs;
-use gantry_rpc::task::JoinSetExt;
 use gantry_state::State;
-use tokio::sync::Notify;
-use tokio::task::JoinSet;
 
 use crate::api::kubernetes::{await_dependents, delete_contents};
 use crate::context::Context;
 use crate::operations::dynamic_admission::admit_collection;
+use crate::runner::{Activation, Jobs};
 
 /// Maximum number of checks that run at once.
 const RUNNING_MAX: usize = 128;
@@ -30,16 +29,15 @@ const ADMITTED_FOR: DurationMs = DurationMs::secs(20);
 const KEPT_FOR: DurationMs = DurationMs::secs(60);
 
 /// The checks of one collector. Dropping it cancels them.
+#[derive(Default)]
 pub struct Checks {
-    context: Arc<Context>,
-    finished: Arc<Notify>,
     inner: Mutex<Inner>,
 }
 
 #[derive(Default)]
 struct Inner {
     answers: BTreeMap<Check, Answer>,
-    running: JoinSet<(Check, Result<(), Status>)>,
+    running: Jobs<Check, Result<(), Status>>,
 }
 
 /// Times are monotonic.
@@ -52,19 +50,11 @@ struct Answer {
 }
 
 impl Checks {
-    pub fn new(context: &Arc<Context>) -> Self {
-        Self {
-            context: context.clone(),
-            finished: Arc::default(),
-            inner: Mutex::default(),
-        }
-    }
-
     /// Returns what is known, and starts the check if it is due.
-    pub fn ask(&self, state: &State, check: Check) -> Verdict {
+    pub fn ask(&self, activation: &Activation, state: &State, check: Check) -> Verdict {
+        let context = &activation.context;
         let is_needed = match check {
-            Check::Deletion { .. } => self
-                .context
+            Check::Deletion { .. } => context
                 .admission_rules
                 .get(state)
                 .is_some_and(|rules| rules.matches_deletions),
@@ -75,7 +65,7 @@ impl Checks {
         if !is_needed {
             return Verdict::Passed;
         }
-        let now = self.context.env.monotonic();
+        let now = context.env.monotonic();
         let mut inner = self.lock();
         let Inner { answers, running } = &mut *inner;
         let answer = answers.entry(check.clone()).or_insert(Answer {
@@ -89,29 +79,26 @@ impl Checks {
             if answer.verdict == Verdict::Passed {
                 answer.verdict = Verdict::Pending;
             }
-            if running.len() < RUNNING_MAX {
+            if running.count() < RUNNING_MAX {
                 answer.due_at = None;
-                let context = self.context.clone();
-                let finished = self.finished.clone();
-                running.spawn_boxed(async move {
-                    let result = run(&context, &check).await;
-                    finished.notify_one();
-                    (check, result)
-                });
+                let context = context.clone();
+                running.spawn(activation, check.clone(), async move { run(&context, &check).await });
             }
         }
         answer.verdict.clone()
     }
 
-    /// Takes the results of the checks that have finished. Call it before a pass.
-    pub fn update(&self) {
-        let now = self.context.env.monotonic();
+    /// Takes the results of the checks that have finished. Call it before a pass, with the monotonic time.
+    pub fn update(&self, now: DurationMs) {
         let mut inner = self.lock();
         inner
             .answers
             .retain(|_, answer| now < answer.asked_at.saturating_add(KEPT_FOR));
-        while let Some(joined) = inner.running.try_join_next() {
-            let Ok((check, result)) = joined else { continue };
+        for job in inner.running.take_finished() {
+            let check = job.key;
+            let result = job
+                .output
+                .unwrap_or_else(|| Err(Status::internal("the check has panicked")));
             let Some(answer) = inner.answers.get_mut(&check) else {
                 continue;
             };
@@ -129,17 +116,11 @@ impl Checks {
         }
     }
 
-    /// Completes when another pass may get other answers.
-    pub async fn changed(&self) {
-        if self
-            .lock()
-            .answers
-            .values()
-            .all(|answer| answer.verdict == Verdict::Passed)
-        {
-            return self.finished.notified().await;
-        }
-        let _ = tokio::time::timeout(RETRY_MIN.to_std(), self.finished.notified()).await;
+    /// Returns when to ask again at the latest, unless all checks have passed.
+    pub fn retry_interval(&self) -> Option<Duration> {
+        let inner = self.lock();
+        let is_open = inner.answers.values().any(|answer| answer.verdict != Verdict::Passed);
+        is_open.then(|| RETRY_MIN.to_std())
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {

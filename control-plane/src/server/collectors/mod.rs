@@ -7,8 +7,8 @@ mod garbage;
 mod nodes;
 mod previews;
 
-pub use csi::sync_csi_objects;
-pub use deletions::complete_deletions;
-pub use garbage::collect_garbage;
-pub use nodes::complete_node_writes;
-pub use previews::expire_previews;
+pub use csi::SyncCsiObjects;
+pub use deletions::CompleteDeletions;
+pub use garbage::CollectGarbage;
+pub use nodes::CompleteNodeWrites;
+pub use previews::ExpirePreviews;

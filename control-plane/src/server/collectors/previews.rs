@@ -1,44 +1,50 @@
 //! Deletes the namespaces that have expired. `gantry_kube_translate::previews` decides when and how.
 //! Their replicas are killed and their finalizers removed if the deletion takes too long.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use gantry_env::ClockHistory;
+use gantry_env::{Backoff, ClockHistory};
 use gantry_kube_translate::previews;
 use gantry_leader::admission::{Decision, suspend};
 use gantry_model::resource::{Kind, Resource, ResourceKey};
 use gantry_model::{ApiError, Name, Timestamp};
-use gantry_raft::Topic;
-use gantry_state::{State, Transaction};
+use gantry_state::{Change, Key, State, Transaction};
 
 use crate::context::Context;
-use crate::context::watch_engine::Follower;
+use crate::runner::{Activation, Next, Pause, Schedule, Task, Trigger};
 
 /// Minimum time between two passes, each of which reads the settings of all namespaces.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// The pause after a failure, which may last until an admin acts.
-const RETRY_PAUSE: Duration = Duration::from_secs(60);
+/// The delays after a failure, which may last until an admin acts.
+const RETRY: Backoff = Backoff::new(PAUSE, Duration::from_secs(60));
 
-/// Runs for a term. While no namespace has an expiry, it only waits for one.
-pub async fn expire_previews(context: Arc<Context>) {
-    let mut follower = Follower::new(&context, &[Topic::Resources(Kind::Namespace)]);
-    loop {
-        let due = due_previews(&context, &follower.state().await);
-        if due.is_none() && follower.changed().await.is_err() {
-            return;
-        }
-        let mut pause = PAUSE;
-        for namespace in due.unwrap_or_default() {
+/// Deletes the previews that are due. While no namespace has an expiry, it only waits for one.
+#[derive(Default)]
+pub struct ExpirePreviews;
+
+#[tonic::async_trait]
+impl Task for ExpirePreviews {
+    fn schedule(&self) -> Schedule {
+        Schedule::new("previews", Trigger::Changes(is_namespace))
+            .with_pause(Pause::fixed(PAUSE))
+            .with_retry(RETRY)
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let context = &activation.context;
+        let Some(due) = due_previews(context, &context.raft.state()) else {
+            return Ok(Next::Idle);
+        };
+        // A preview that fails does not hold up the others.
+        let mut result = Ok(());
+        for namespace in due {
             let decide = |state: &State| {
                 let history = context.clock_history.load_full();
                 previews::expire(state, context.env.as_ref(), &history, &namespace).map(Decision::from)
             };
-            if let Err(error) = context.commit_unchecked(decide).await {
-                tracing::warn!(%namespace, %error, "failed to delete an expired namespace; retrying");
-                pause = RETRY_PAUSE;
-            }
+            let expired = context.commit_unchecked(decide).await.map(drop);
+            result = result.and(expired.map_err(|error| of_preview(namespace.as_str(), error)));
         }
         let deleted = deleted_previews(&context.raft.state());
         for key in deleted {
@@ -50,17 +56,20 @@ pub async fn expire_previews(context: Arc<Context>) {
                     .and_then(|stored| kill_overdue(state, &history, stored, now));
                 step.unwrap_or_else(|| Transaction::new(now, Vec::new()))
             };
-            if let Err(error) = context.commit_step(kill).await {
-                tracing::warn!(%key, %error, "failed to kill the replicas of a deleted preview; retrying");
-                pause = RETRY_PAUSE;
-            }
-            if let Err(error) = force_overdue(&context, &key).await {
-                tracing::warn!(%key, %error, "failed to force the deletion of a preview; retrying");
-                pause = RETRY_PAUSE;
-            }
+            let killed = context.commit_step(kill).await;
+            let forced = force_overdue(context, &key).await;
+            result = result.and(killed.and(forced).map_err(|error| of_preview(&key.name, error)));
         }
-        tokio::time::sleep(pause).await;
+        result.map(|()| Next::After(PAUSE))
     }
+}
+
+fn is_namespace(change: &Change) -> bool {
+    matches!(&change.key, Key::Resource(key) if key.kind == Kind::Namespace)
+}
+
+fn of_preview(name: &str, error: ApiError) -> ApiError {
+    ApiError::new(error.code, format!("preview {name}"), error.to_string())
 }
 
 /// Forces the deletion of a preview if the local state shows that it needs that.

@@ -48,6 +48,7 @@ impl Source {
 }
 
 /// The check of the group of `service`.
+#[derive(Clone)]
 pub(super) struct Check {
     pub(super) service: ServiceId,
     pub(super) namespace: Name,

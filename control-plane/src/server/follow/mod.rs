@@ -10,8 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use gantry_leader::admission::Decision;
 use gantry_leader::follow::{Group, monitored_revision};
 use gantry_model::event::EventKind;
@@ -19,14 +17,13 @@ use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::Service;
 use gantry_model::spec::FOLLOW_INTERVAL;
 use gantry_model::{ApiError, DurationMs, Name, ServiceId};
-use gantry_raft::Update;
 use gantry_state::{Change, Key, NewEvent, Object, Op, State, Transaction};
 use tokio::sync::Semaphore;
 
 use self::check::{Check, Source};
 use crate::context::Context;
 use crate::context::term::TermHandle;
-use crate::context::watch_engine::{next_update, ticks};
+use crate::runner::{Activation, Changes, Jobs, Next, Pause, Schedule, Task, Trigger};
 
 /// Interval at which due checks start and updates are judged, while any service follows.
 const TICK: Duration = Duration::from_secs(1);
@@ -43,53 +40,112 @@ const RETRY_FIRST: DurationMs = DurationMs::secs(2);
 /// How long checks fail before that is reported. It leaves a pipeline time to sign what it has pushed.
 const REPORT_AFTER: DurationMs = DurationMs::secs(900);
 
-/// Updates the services that follow their images, until the term ends.
-pub async fn follow_images(context: Arc<Context>, term: Arc<TermHandle>) {
-    let context: &Context = &context;
-    let (state, mut feed) = context.raft.watch_from();
-    let mut schedule = Schedule::default();
-    schedule.resync(&state);
-    drop(state);
-    let requests = Semaphore::new(REQUESTS_MAX);
-    let mut checks = FuturesUnordered::new();
-    let mut conclusions = FuturesUnordered::new();
-    let mut reports = FuturesUnordered::new();
-    let mut tick = ticks(TICK);
-    loop {
-        tokio::select! {
-            update = next_update(context, &mut feed) => match update {
-                Some(Update::Changes { changes, .. }) => changes.iter().for_each(|change| schedule.note(change)),
-                Some(Update::Reset { state }) => schedule.resync(&state),
-                None => return,
-            },
-            Some((check, result)) = checks.next() => {
-                if let Some(text) = schedule.finish(context, &term, &check, &result) {
-                    reports.push(report_blocked(context, check.service, text));
-                }
-            }
-            Some(()) = reports.next() => {}
-            Some(is_stabilizing) = conclusions.next() => schedule.has_changed |= is_stabilizing,
-            _ = tick.tick(), if !schedule.entries.is_empty() => {
-                for check in schedule.start_due(context, &term) {
-                    checks.push(check.run(context, &requests));
-                }
-                if conclusions.is_empty() && std::mem::take(&mut schedule.has_changed) {
-                    let services = schedule.entries.keys().copied().collect();
-                    conclusions.push(conclude_updates(context, &term, services));
-                }
-            }
+/// Updates the services that follow their images.
+pub struct FollowImages {
+    timetable: Timetable,
+    requests: Arc<Semaphore>,
+    /// Each returns its check with what that has learned.
+    checks: Jobs<Check, (Check, Result<String, ApiError>)>,
+    reports: Jobs<()>,
+    /// At most one job, which returns whether an update depends on the time.
+    conclusions: Jobs<(), bool>,
+    /// The revision at which the updates were last judged; `None` if they must be judged again.
+    judged_revision: Option<u64>,
+}
+
+impl Default for FollowImages {
+    fn default() -> Self {
+        Self {
+            timetable: Timetable::default(),
+            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            checks: Jobs::default(),
+            reports: Jobs::default(),
+            conclusions: Jobs::default(),
+            judged_revision: None,
         }
     }
 }
 
+#[tonic::async_trait]
+impl Task for FollowImages {
+    fn schedule(&self) -> Schedule {
+        Schedule::new("followed-images", Trigger::Changes(may_need_check))
+            .with_delay(TICK)
+            .with_pause(Pause::fixed(TICK))
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let (state, changes) = activation.take_changes().await;
+        match changes {
+            Changes::Known(changes) => changes.iter().for_each(|change| self.timetable.note(change)),
+            Changes::Unknown => self.timetable.resync(&state),
+        }
+        self.finish_checks(activation);
+        for check in self.timetable.start_due(&activation.context, &activation.term) {
+            let context = activation.context.clone();
+            let requests = self.requests.clone();
+            self.checks.spawn(activation, check.clone(), async move {
+                check.run(&context, &requests).await
+            });
+        }
+        if self.timetable.entries.is_empty() {
+            return Ok(Next::Idle);
+        }
+        self.judge_updates(activation, state.revision());
+        Ok(Next::After(TICK))
+    }
+}
+
+impl FollowImages {
+    fn finish_checks(&mut self, activation: &Activation) {
+        let Activation { context, term, .. } = activation;
+        self.reports.take_finished();
+        for job in self.checks.take_finished() {
+            let panicked = || (job.key, Err(ApiError::internal("", "the check has panicked")));
+            let (check, result) = job.output.unwrap_or_else(panicked);
+            if let Some(text) = self.timetable.finish(context, term, &check, &result) {
+                let context = context.clone();
+                self.reports.spawn(activation, (), async move {
+                    report_blocked(&context, check.service, text).await
+                });
+            }
+        }
+    }
+
+    /// Starts to judge the updates, unless that is in progress or would have the same result as before.
+    fn judge_updates(&mut self, activation: &Activation, revision: u64) {
+        if self
+            .conclusions
+            .take_finished()
+            .iter()
+            .any(|job| job.output != Some(false))
+        {
+            self.judged_revision = None;
+        }
+        if self.conclusions.count() > 0 || self.judged_revision == Some(revision) {
+            return;
+        }
+        self.judged_revision = Some(revision);
+        let services = self.timetable.entries.keys().copied().collect();
+        let Activation { context, term, .. } = activation.clone();
+        self.conclusions.spawn(activation, (), async move {
+            conclude_updates(&context, &term, services).await
+        });
+    }
+}
+
+/// Returns whether a change is a push, or that of a service that follows.
+fn may_need_check(change: &Change) -> bool {
+    let service = change.after.as_deref().and_then(Object::as_service);
+    matches!(change.key, Key::Tag(_)) || service.is_some_and(|service| service.follow().is_some())
+}
+
 /// When each service that follows is checked.
 #[derive(Default)]
-struct Schedule {
+struct Timetable {
     entries: BTreeMap<ServiceId, Entry>,
     /// The namespaces with a check in progress.
     running: BTreeSet<Name>,
-    /// Whether the state has changed since the updates were last judged, or one of them depends on the time.
-    has_changed: bool,
 }
 
 #[derive(Default)]
@@ -113,9 +169,8 @@ impl Entry {
     }
 }
 
-impl Schedule {
+impl Timetable {
     fn resync(&mut self, state: &State) {
-        self.has_changed = true;
         for service in state.services().filter(|service| service.follow().is_some()) {
             self.entries.entry(service.id).or_default().due_at = Some(DurationMs::ZERO);
         }
@@ -123,7 +178,6 @@ impl Schedule {
 
     /// Makes a check due for a service with a new spec, and for those whose repository in the cluster has received a push.
     fn note(&mut self, change: &Change) {
-        self.has_changed = true;
         if let Key::Tag(tag) = &change.key {
             for entry in self.entries.values_mut().filter(|entry| entry.source.may_have(tag)) {
                 entry.due_at = Some(DurationMs::ZERO);

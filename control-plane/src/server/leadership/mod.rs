@@ -4,8 +4,11 @@
 //! the same term. Sessions survive such a gap, because closing them would make every agent register again just when
 //! load is highest. No writes can commit during the gap or after another leader is elected.
 
+mod tasks;
+
 use std::sync::Arc;
 
+use futures::FutureExt;
 use gantry_model::{DurationMs, NodeId};
 use gantry_raft::Leadership;
 use gantry_rpc::task;
@@ -14,18 +17,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
 use crate::context::term::TermHandle;
-use crate::leader_tasks::{
-    WarmCache, allocate_addresses, back_up_volumes, collect_watches, end_ingress_drains, expire_previous_lease,
-    fan_out_changes, lead, publish_servers, pull_images, remove_volumes, renew_certificates, rotate_tunnel_keys,
-};
-use crate::operations::sign_in::recheck_sessions;
+use crate::leader_tasks::{CONTROLLER, WarmCache, fan_out_changes, lead};
 use crate::recovery;
-use crate::registry::replicate_images;
-use crate::server::collectors::{
-    collect_garbage, complete_deletions, complete_node_writes, expire_previews, sync_csi_objects,
-};
-use crate::server::follow::follow_images;
-use crate::server::machines::scale_machine_pools;
+use crate::runner::Runner;
 
 /// Maximum time that sessions survive without a quorum. Another leader has usually been elected by then.
 const GRACE_MAX: DurationMs = DurationMs::secs(2);
@@ -153,43 +147,24 @@ pub async fn follow(context: Arc<Context>, stop: CancellationToken) {
 fn start_term(context: &Arc<Context>, term: u64, mut warm_cache: WarmCache, awaited: Vec<NodeId>) -> LeaderTerm {
     let (handle, reports) = TermHandle::new(term);
     let handle = Arc::new(handle);
-    task::spawn(fan_out_changes(context.clone(), handle.clone()));
-    handle.spawn(publish_servers(context.clone(), handle.clone()));
-    handle.spawn(collect_watches(context.clone(), handle.clone()));
+    let runner = Runner::new(context, &handle);
+    let fan_out = fan_out_changes(context.clone(), handle.clone());
+    task::spawn(runner.clone().supervise("fan-out", fan_out.boxed()));
     context.term.store(Some(handle.clone()));
     context.term_started.send_replace(term);
     let own_context = context.clone();
     let own_handle = handle.clone();
-    let controller = task::spawn(async move {
+    let own_runner = runner.clone();
+    let leading = async move {
         if !awaited.is_empty() {
             recovery::await_sessions(&own_handle, awaited).await;
             // The earlier one may not have seen the last registration yet.
             warm_cache = WarmCache::start(own_context.clone());
         }
-        lead(own_context, own_handle, reports, warm_cache).await;
-    });
-    handle.spawn(pull_images(context.clone()));
-    handle.spawn(follow_images(context.clone(), handle.clone()));
-    handle.spawn(renew_certificates(context.clone(), handle.clone()));
-    handle.spawn(collect_garbage(context.clone()));
-    handle.spawn(sync_csi_objects(context.clone()));
-    handle.spawn(complete_deletions(context.clone()));
-    handle.spawn(expire_previews(context.clone()));
-    handle.spawn(complete_node_writes(context.clone(), handle.clone()));
-    handle.spawn(crate::api::kubernetes::check_api_services(context.clone()));
-    handle.spawn(crate::api::kubernetes::poll_autoscalers(context.clone()));
-    handle.spawn(crate::api::kubernetes::control_gateways(context.clone(), term));
-    handle.spawn(crate::api::kubernetes::collect_aggregated(context.clone()));
-    handle.spawn(recheck_sessions(context.clone()));
-    handle.spawn(expire_previous_lease(context.clone()));
-    handle.spawn(allocate_addresses(context.clone()));
-    handle.spawn(end_ingress_drains(context.clone()));
-    handle.spawn(back_up_volumes(context.clone()));
-    handle.spawn(remove_volumes(context.clone()));
-    handle.spawn(scale_machine_pools(context.clone(), handle.clone()));
-    handle.spawn(rotate_tunnel_keys(context.clone(), handle.clone()));
-    handle.spawn(recovery::announce_to_absent(context.clone()));
-    handle.spawn(replicate_images(context.clone(), term));
+        lead(own_context, own_handle, reports, warm_cache, own_runner).await;
+    };
+    let controller = task::spawn(runner.clone().supervise(CONTROLLER, leading.boxed()));
+    tasks::start_all(&runner);
     LeaderTerm {
         handle,
         controller,
@@ -208,6 +183,9 @@ async fn stop_term(context: &Context, leading: Option<LeaderTerm>) {
 
 #[cfg(test)]
 mod partition;
+
+#[cfg(test)]
+mod task_tests;
 
 #[cfg(test)]
 mod tests {

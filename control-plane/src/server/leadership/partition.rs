@@ -36,7 +36,7 @@ const NODE: NodeId = NodeId(1);
 
 /// The simulated network: all servers, and the isolated one.
 #[derive(Default)]
-struct Net {
+pub(super) struct Net {
     servers: Mutex<BTreeMap<ServerId, Replicated>>,
     isolated: Mutex<Option<ServerId>>,
 }
@@ -92,15 +92,16 @@ impl Transport for TestTransport {
     }
 }
 
-struct Server {
-    context: Arc<Context>,
+pub(super) struct Server {
+    pub(super) credentials: Credentials,
+    pub(super) context: Arc<Context>,
     following: JoinHandle<()>,
     stop: CancellationToken,
-    _dir: TempDir,
+    pub(super) dir: TempDir,
 }
 
 impl Server {
-    async fn start(id: ServerId, net: &Arc<Net>, channels: Channels) -> Self {
+    async fn start(id: ServerId, net: &Arc<Net>, credentials: Credentials) -> Self {
         let dir = TempDir::new().expect("create temp dir");
         let wire = TestTransport {
             net: net.clone(),
@@ -127,7 +128,7 @@ impl Server {
             server: id,
             raft,
             env: Arc::new(System),
-            channels,
+            channels: Channels::new(credentials.clone()),
             term: ArcSwapOption::empty(),
             term_started: Default::default(),
             warmup: Default::default(),
@@ -136,6 +137,7 @@ impl Server {
             ingress_writes: Default::default(),
             isolation: Default::default(),
             instruments: Default::default(),
+            task_statuses: Default::default(),
             peer_addresses: Default::default(),
             peer_builds: Default::default(),
             watches: Default::default(),
@@ -145,18 +147,19 @@ impl Server {
             following: task::spawn(follow(context.clone(), stop.clone())),
             context,
             stop,
-            _dir: dir,
+            dir,
+            credentials,
         }
     }
 
-    async fn shutdown(self) {
+    pub(super) async fn shutdown(self) {
         self.context.raft.clone().shutdown().await;
         self.stop.cancel();
         self.following.await.expect("leadership task does not panic");
     }
 }
 
-async fn eventually<T>(what: &str, poll: impl Fn() -> Option<T>) -> T {
+pub(super) async fn eventually<T>(what: &str, poll: impl Fn() -> Option<T>) -> T {
     let polling = async {
         loop {
             if let Some(found) = poll() {
@@ -187,8 +190,8 @@ fn node() -> Node {
     }
 }
 
-/// Starts three servers and registers a node that has no session.
-async fn cluster(net: &Arc<Net>) -> Vec<Server> {
+/// Starts servers and registers a node that has no session.
+pub(super) async fn cluster(net: &Arc<Net>, size: u64) -> Vec<Server> {
     let ca = CertificateAuthority::generate("test", &System).expect("generate CA");
     let subject = Subject {
         role: Role::Server,
@@ -196,14 +199,14 @@ async fn cluster(net: &Arc<Net>) -> Vec<Server> {
     };
     let validity = Validity::starting(System.now(), DurationMs::secs(3600));
     let identity = ca.issue(&subject, validity, &System).expect("an identity");
-    let channels = Channels::new(Credentials::new(identity).expect("usable credentials"));
+    let credentials = Credentials::new(identity).expect("usable credentials");
     let mut servers = Vec::new();
-    for number in 1..=3 {
-        servers.push(Server::start(ServerId(number), net, channels.clone()).await);
+    for number in 1..=size {
+        servers.push(Server::start(ServerId(number), net, credentials.clone()).await);
     }
     let first = &servers[0].context.raft;
     first.bootstrap().await.expect("a new cluster");
-    for number in 2..=3 {
+    for number in 2..=size {
         let id = ServerId(number);
         first.add_server(id, format!("server-{id}")).await.expect("a member");
         first.promote(id).await.expect("a voter");
@@ -236,7 +239,7 @@ async fn cluster(net: &Arc<Net>) -> Vec<Server> {
 async fn partitioned_leader_steps_down_before_successor_marks_node_down() {
     assert!(grace(LEASE) <= GRACE_MAX && 2 * GRACE_MAX.0 < LEASE.0);
     let net = Arc::<Net>::default();
-    let servers = cluster(&net).await;
+    let servers = cluster(&net, 3).await;
     let leading = |server: &Server| server.context.term.load_full();
     let (old, term) = eventually("a leader", || {
         servers
@@ -338,7 +341,7 @@ async fn admit(context: &Arc<Context>, admin: &IdentityRecord, audit: Audit) -> 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_missed_a_revocation_lets_the_admin_neither_write_nor_read_keys() {
     let net = Arc::<Net>::default();
-    let servers = cluster(&net).await;
+    let servers = cluster(&net, 3).await;
     let connected = &servers[0].context;
     let isolated = &servers[2].context;
     let admin = IdentityRecord::new(Role::Admin, "laptop", "laptop", Timestamp(1), Timestamp(u64::MAX));

@@ -10,111 +10,81 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
-use futures::stream::FuturesUnordered;
-use futures::{FutureExt, StreamExt};
+use gantry_env::Backoff;
 use gantry_leader::tasks::machines::{Call, Inputs, Pool, Reply, Round, Scaler};
 use gantry_model::cloud_init::{HEADER, user_data};
 use gantry_model::object::{Machine, Role};
 use gantry_model::panic::contain;
 use gantry_model::{ApiError, NodeId};
 use gantry_pki::{CaDigest, Token};
-use gantry_rpc::task;
 use gantry_state::{Outcome, Precondition, State, Transaction};
 
-use crate::context::term::TermHandle;
 use crate::context::{Context, Cost};
 use crate::operations::nodes;
+use crate::runner::{Activation, Jobs, Next, Schedule, Task, Trigger};
 
 /// The interval between rounds while nothing happens.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// That interval is at least this many times the duration of a decision, which grows with the cluster while replicas are pending.
 const PAUSE_FACTOR: u32 = 20;
 
-/// Runs until the term ends, which kills the providers that are running.
-pub async fn scale_machine_pools(context: Arc<Context>, term: Arc<TermHandle>) {
-    if context.machine_pools.is_empty() {
-        return;
-    }
-    let mut driver = Driver {
-        context,
-        term,
-        scaler: Scaler::default(),
-        replies: Default::default(),
-    };
-    loop {
-        let pause = driver.run_round().await.unwrap_or_else(|error| {
-            tracing::warn!(%error, "failed to scale the machine pools; retrying");
-            INTERVAL
-        });
-        driver.await_replies(pause).await;
-    }
-}
-
-struct Driver {
-    context: Arc<Context>,
-    term: Arc<TermHandle>,
+/// Runs the rounds of the scaler. The end of the term kills the providers that are running.
+#[derive(Default)]
+pub struct ScaleMachinePools {
     scaler: Scaler,
-    replies: FuturesUnordered<BoxFuture<'static, (Call, Reply)>>,
+    calls: Jobs<Call, Reply>,
 }
 
-impl Driver {
-    /// Returns how long the next round can wait.
-    async fn run_round(&mut self) -> Result<Duration, ApiError> {
-        let context = self.context.clone();
+#[tonic::async_trait]
+impl Task for ScaleMachinePools {
+    fn schedule(&self) -> Schedule {
+        Schedule::new("machine-pools", Trigger::None).with_retry(Backoff::new(INTERVAL, INTERVAL))
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let Activation { context, term, .. } = activation;
+        if context.machine_pools.is_empty() {
+            return Ok(Next::Idle);
+        }
+        for call in self.calls.take_finished() {
+            let reply = call
+                .output
+                .unwrap_or_else(|| Reply::Failed("the call was interrupted".to_string()));
+            self.scaler.finish(call.key, reply, context.env.monotonic());
+        }
         let view = context.raft.as_leader().await;
-        let Some((state, _)) = view.filter(|(_, term)| *term == self.term.term) else {
-            return Ok(INTERVAL);
+        let Some((state, _)) = view.filter(|(_, current)| *current == term.term) else {
+            return Ok(Next::Within(INTERVAL));
         };
         let members = context.raft.members();
         let servers: Vec<String> = members.servers.iter().map(|server| server.address.clone()).collect();
         let started = context.env.monotonic();
         let deciding = context
             .isolation
-            .run(Cost::High, || decide(&context, &mut self.scaler, &state, &servers));
+            .run(Cost::High, || decide(context, &mut self.scaler, &state, &servers));
         let (mut round, tokens) = deciding.await?;
         let pause = INTERVAL.max((context.env.monotonic() - started).to_std() * PAUSE_FACTOR);
         let transaction = std::mem::take(&mut round.transaction);
         let has_writes = !transaction.ops.is_empty();
         let revision = match has_writes {
-            true => commit(&context, transaction.requiring(Precondition::Term(self.term.term))).await?,
+            true => commit(context, transaction.requiring(Precondition::Term(term.term))).await?,
             false => Some(state.revision()),
         };
-        let Some(revision) = revision else { return Ok(pause) };
+        let Some(revision) = revision else {
+            return Ok(Next::Within(pause));
+        };
         self.scaler.committed(&round, revision);
         for call in round.calls {
-            let performing = perform(&context, &state, &call, (&servers, &tokens));
-            self.start(call, performing);
+            let performing = perform(context, &state, &call, (&servers, &tokens));
+            self.calls.spawn(activation, call, performing);
         }
         if has_writes {
-            return Ok(Duration::ZERO);
+            return Ok(Next::Again);
         }
-        self.term.machines.store(Arc::new(round.report));
-        Ok(pause)
-    }
-
-    /// Runs a call in a task of its own, so that a slow write does not use up its time.
-    fn start(&self, call: Call, performing: BoxFuture<'static, Reply>) {
-        let ended = self.term.ended.clone();
-        let running = task::spawn(ended.run_until_cancelled_owned(performing));
-        self.replies.push(Box::pin(async move {
-            let reply = running.await.ok().flatten();
-            (
-                call,
-                reply.unwrap_or_else(|| Reply::Failed("the call was interrupted".to_string())),
-            )
-        }));
-    }
-
-    async fn await_replies(&mut self, pause: Duration) {
-        let mut next = tokio::select! {
-            Some(reply) = self.replies.next() => Some(reply),
-            () = tokio::time::sleep(pause) => None,
-        };
-        while let Some((call, reply)) = next {
-            self.scaler.finish(call, reply, self.context.env.monotonic());
-            next = self.replies.next().now_or_never().flatten();
-        }
+        term.machines.store(Arc::new(round.report));
+        Ok(Next::Within(pause))
     }
 }
 

@@ -15,6 +15,7 @@ mod network;
 mod pools;
 mod state;
 mod survey;
+mod tasks;
 #[cfg(test)]
 mod tests;
 mod volumes;
@@ -48,6 +49,7 @@ pub fn check(survey: &Survey) -> Vec<Check> {
         volumes::volumes(survey),
     ];
     checks.extend(state::state(survey));
+    checks.extend(tasks::tasks(survey));
     checks.extend(pools::floating_addresses(survey));
     checks.extend(isolation::isolation(survey));
     checks.extend(members::routes(survey));

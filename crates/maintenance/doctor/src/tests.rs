@@ -5,8 +5,8 @@ use gantry_proto::api::degraded_path::Transport;
 use gantry_proto::api::path_probe::{Outcome, Path};
 use gantry_proto::api::{
     ClusterStatusReply, DataPathReport, DegradedPath, DiagnoseReply, EntryPoint, FailedConnection, FileSystemSpace,
-    FirewallRule, MemberProbe, MemberReport, PathProbe, RepairReport, ServerStatus, StateComparison, VolumeDiagnosis,
-    VolumeProtection,
+    FirewallRule, MemberProbe, MemberReport, PathProbe, RepairReport, ServerStatus, StateComparison, TaskReport,
+    VolumeDiagnosis, VolumeProtection,
 };
 
 use super::findings::{Status, render};
@@ -124,6 +124,22 @@ fn a_route_that_overlaps_a_pool_is_a_warning() {
         ..Default::default()
     };
     assert_eq!(after(|reply| alpha(reply).pool_overlaps.push(overlap)), "pools warning");
+}
+
+#[test]
+fn a_task_is_reported_if_it_panics_keeps_failing_or_hangs() {
+    let with_task = |change: fn(&mut TaskReport)| {
+        let mut task = TaskReport::default();
+        change(&mut task);
+        after(|reply| reply.report.as_mut().expect("a report").tasks.push(task))
+    };
+    assert_eq!(with_task(|task| task.last_panic_age_ms = Some(0)), "tasks error");
+    assert_eq!(with_task(|task| task.last_panic_age_ms = Some(60_000)), "tasks warning");
+    assert_eq!(with_task(|task| task.last_panic_age_ms = Some(DAY_MS)), "");
+    assert_eq!(with_task(|task| task.failing_for_ms = 59_000), "");
+    assert_eq!(with_task(|task| task.failing_for_ms = 60_000), "tasks warning");
+    assert_eq!(with_task(|task| task.running_for_ms = 100_000), "");
+    assert_eq!(with_task(|task| task.running_for_ms = DAY_MS), "tasks warning");
 }
 
 #[test]

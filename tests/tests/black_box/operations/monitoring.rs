@@ -292,6 +292,7 @@ fn prometheus_discovers_and_scrapes_a_cluster_with_and_without_a_quorum() {
         (r#"sum(up{job="gantry-servers"})"#, "3"),
         (r#"up{job="gantry-nodes",node="h4"}"#, "1"),
         ("sum(gantry_raft_is_leader)", "1"),
+        ("sum(gantry_leader_task_panics_total)", "0"),
         ("sum(gantry_raft_member_reachable)", "3"),
         ("max(gantry_scheduler_pending_replicas)", "1"),
         ("sum(gantry_scheduler_placements_total) >= bool 3", "1"),

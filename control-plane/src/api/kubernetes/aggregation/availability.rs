@@ -3,7 +3,6 @@
 //! **Invariant:** it writes only when the result of a check changes, and has no timer while no other server is registered.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -12,15 +11,13 @@ use gantry_kube_objects::{Json, KubeKind};
 use gantry_kube_translate::api_services::{self, Availability};
 use gantry_kube_translate::document;
 use gantry_kube_translate::network::endpoints_of;
-use gantry_model::DurationMs;
-use gantry_model::resource::Kind;
-use gantry_raft::Topic;
+use gantry_model::{ApiError, DurationMs};
 use gantry_state::State;
 use serde_json::Value;
 
 use super::backend;
 use crate::context::Context;
-use crate::context::watch_engine::Follower;
+use crate::runner::{Activation, Next, Pause, Schedule, Task, Trigger};
 
 /// Minimum time between two looks at the APIServices and their endpoints.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -39,29 +36,41 @@ struct Subject {
     endpoints: usize,
 }
 
-/// Checks the servers of the APIServices until the term ends.
-pub async fn check_api_services(context: Arc<Context>) {
-    let mut follower = Follower::new(&context, &[Topic::Resources(Kind::Generic)]);
-    let mut checked = BTreeMap::<String, (Subject, DurationMs)>::new();
-    loop {
-        let subjects = subjects(&follower.state().await);
-        let is_idle = subjects.is_empty();
+/// Checks the servers of the APIServices.
+#[derive(Default)]
+pub struct CheckApiServices {
+    /// The last check of each APIService, and when the next is due on the monotonic clock.
+    checked: BTreeMap<String, (Subject, DurationMs)>,
+}
+
+#[tonic::async_trait]
+impl Task for CheckApiServices {
+    fn schedule(&self) -> Schedule {
+        Schedule::new("api-services", Trigger::GENERIC_RESOURCES).with_pause(Pause::fixed(PAUSE))
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let context = &activation.context;
+        let subjects = subjects(&context.raft.state());
+        let next = if subjects.is_empty() {
+            Next::Idle
+        } else {
+            Next::After(PAUSE)
+        };
         let now = context.env.monotonic();
-        checked.retain(|_, (subject, due_at)| now < *due_at && subjects.contains(subject));
+        self.checked
+            .retain(|_, (subject, due_at)| now < *due_at && subjects.contains(subject));
         let mut checks = Vec::new();
         for subject in subjects {
-            if !checked.contains_key(subject.service.text("metadata.name")) {
-                checks.push(check(&context, subject).boxed());
+            if !self.checked.contains_key(subject.service.text("metadata.name")) {
+                checks.push(check(context, subject).boxed());
             }
         }
         for (subject, due_at) in join_all(checks).await {
-            checked.insert(subject.service.text("metadata.name").to_string(), (subject, due_at));
+            self.checked
+                .insert(subject.service.text("metadata.name").to_string(), (subject, due_at));
         }
-        if !is_idle {
-            tokio::time::sleep(PAUSE).await;
-        } else if follower.changed_after(PAUSE).await.is_err() {
-            return;
-        }
+        Ok(next)
     }
 }
 

@@ -3,28 +3,32 @@
 //! **Invariant:** an owner is looked up after its dependent was listed, and counts as gone only if that lookup succeeds.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
+use gantry_env::Backoff;
 use gantry_kube_objects::{Json, Status};
 use gantry_kube_translate::aggregated::{collect_dependent, is_owner_gone, stored_dependents};
 use gantry_kube_translate::{GARBAGE_COLLECTOR, NAMESPACE_CONTROLLER, api_services, document, uid};
-use gantry_model::Uid;
-use gantry_model::resource::{Kind, ResourceKey};
-use gantry_raft::Topic;
+use gantry_model::resource::ResourceKey;
+use gantry_model::{ApiError, Uid};
 use gantry_state::{Key, State};
 use serde_json::Value;
 
 use super::objects::Collection;
 use crate::api::kubernetes::response::cluster_error;
 use crate::context::Context;
-use crate::context::watch_engine::Follower;
 use crate::operations::dynamic_admission::admit_collection;
+use crate::runner::{Activation, Next, Pause, Schedule, Task, Trigger};
 
-/// A pass lists all objects, so it is followed by a pause of this many times its duration, within these bounds.
-const PAUSE_FACTOR: u32 = 20;
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// A pass lists all objects.
+const PAUSE: Pause = Pause {
+    factor: 20,
+    min: Duration::from_secs(1),
+    max: Duration::from_secs(60),
+};
+
+/// A pass that fails for one server has still served the others, so the next follows as usual.
+const RETRY: Backoff = Backoff::new(PAUSE.min, PAUSE.min);
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
@@ -53,23 +57,27 @@ struct Pass<'a> {
     present: BTreeSet<String>,
 }
 
-/// Collects garbage until the term ends. It has no timer while no server with objects is registered.
-pub async fn collect_aggregated(context: Arc<Context>) {
-    let mut follower = Follower::new(&context, &[Topic::Resources(Kind::Generic)]);
-    loop {
-        let services = api_services::with_objects(&follower.state().await);
+/// Collects garbage. It has no timer while no server with objects is registered.
+#[derive(Default)]
+pub struct CollectAggregated;
+
+#[tonic::async_trait]
+impl Task for CollectAggregated {
+    fn schedule(&self) -> Schedule {
+        Schedule::new("aggregated-garbage", Trigger::GENERIC_RESOURCES)
+            .with_pause(PAUSE)
+            .with_retry(RETRY)
+    }
+
+    async fn step(&mut self, activation: &Activation) -> Result<Next, ApiError> {
+        let context = &activation.context;
+        let services = api_services::with_objects(&context.raft.state());
         if services.is_empty() {
-            if follower.changed_after(PAUSE_MIN).await.is_err() {
-                return;
-            }
-            continue;
+            return Ok(Next::Idle);
         }
-        let started = context.env.monotonic().to_std();
-        if let Err(error) = collect(&context, &services).await {
-            tracing::warn!(%error, "failed to collect the garbage of aggregated API servers; retrying");
-        }
-        let elapsed = context.env.monotonic().to_std().saturating_sub(started);
-        tokio::time::sleep((elapsed * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+        let collected = collect(context, &services).await;
+        collected.map_err(|status| ApiError::unavailable("aggregated API servers", status.message))?;
+        Ok(Next::After(PAUSE.min))
     }
 }
 

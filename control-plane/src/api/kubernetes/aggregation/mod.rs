@@ -18,9 +18,9 @@ use hyper::Method;
 use hyper::header::{CONTENT_SECURITY_POLICY, SET_COOKIE};
 use serde_json::Value;
 
-pub use self::availability::check_api_services;
+pub use self::availability::CheckApiServices;
 pub use self::backend::get;
-pub use self::collector::{await_dependents, collect_aggregated, delete_contents, orphan_dependents};
+pub use self::collector::{CollectAggregated, await_dependents, delete_contents, orphan_dependents};
 pub use self::documents::{DocumentKind, Documents};
 use super::proxy;
 use super::response::cluster_error;

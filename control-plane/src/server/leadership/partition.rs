@@ -176,7 +176,7 @@ fn node() -> Node {
     Node {
         id: NODE,
         name: "alpha".to_string(),
-        address: "192.0.2.1:7601".to_string(),
+        address: "127.0.0.1:1".to_string(),
         subnet: "10.128.0.0/24".parse().expect("a network"),
         labels: Default::default(),
         availability: Default::default(),

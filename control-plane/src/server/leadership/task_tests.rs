@@ -35,9 +35,10 @@ async fn leader() -> Server {
     server
 }
 
-/// Writes the cluster record again.
+/// Changes the cluster record.
 async fn touch(context: &Context) {
-    let record = context.raft.state().cluster().unwrap().clone();
+    let mut record = context.raft.state().cluster().unwrap().clone();
+    record.subnets_allocated += 1;
     let transaction = Transaction::new(System.now(), vec![Op::put(record)]);
     context.raft.propose(transaction).await.unwrap();
 }
@@ -47,7 +48,7 @@ async fn a_panic_in_any_task_is_survived_and_reported() {
     let server = leader().await;
     let context = &server.context;
     let names: Vec<String> = reports(context).into_iter().map(|task| task.name).collect();
-    assert!(names.len() >= 32, "{names:?}");
+    assert!(names.len() >= 48, "{names:?}");
 
     let term = context.term.load_full().unwrap();
     let tasks = Vec::from_iter(names.iter().filter(|name| !EVENT_LOOPS.contains(&name.as_str())));

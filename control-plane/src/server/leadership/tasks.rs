@@ -10,9 +10,7 @@ use crate::operations::sign_in::RecheckSessions;
 use crate::recovery::AnnounceRecovery;
 use crate::registry::ReplicateImages;
 use crate::runner::Runner;
-use crate::server::collectors::{
-    CollectGarbage, CompleteDeletions, CompleteNodeWrites, ExpirePreviews, SyncCsiObjects,
-};
+use crate::server::collectors::{CollectGarbage, CompleteNodeWrites, ExpirePreviews, start_controllers};
 use crate::server::follow::FollowImages;
 use crate::server::machines::ScaleMachinePools;
 
@@ -56,6 +54,5 @@ pub fn start_all(runner: &Runner) {
     runner.start::<CollectAggregated>();
     runner.start::<PollAutoscalers>();
     runner.start::<ControlGateways>();
-    runner.start::<SyncCsiObjects>();
-    runner.start::<CompleteDeletions>();
+    start_controllers(runner);
 }

@@ -51,8 +51,7 @@ pub mod workloads;
 mod write;
 
 pub use collector::checks::{Check, GARBAGE_COLLECTOR, NAMESPACE_CONTROLLER, Verdict, deleted_objects};
-pub use collector::csi::sync_csi;
-pub use collector::{aggregated, collect};
+pub use collector::{CONTROLLERS, CSI_OBJECTS, aggregated, collect, controller};
 pub use data::check_immutable;
 pub use handler::{Handler, Put};
 pub use object::{DeleteOptions, Entry, Object, ObjectKey, Propagation, Source};

@@ -228,19 +228,21 @@ pub fn submits_deletions(state: &State) -> bool {
     })
 }
 
-/// Records why the contents of a deleted namespace cannot be deleted, or that they can. `None` if that is known already.
-pub(crate) fn record_failure(write: &mut Write<'_>, deleted: &Resource, why: Option<&str>) -> Option<()> {
+/// Records why the contents of a deleted namespace cannot be deleted, or that they can. It writes nothing if that is known.
+pub(crate) fn record_failure(write: &mut Write<'_>, deleted: &Resource, why: Option<&str>) -> Result<(), Status> {
     let resource = ResourceType::named(KubeKind::Namespace);
-    let stored = write.state().resource(&deleted.key())?.clone();
+    let Some(stored) = write.state().resource(&deleted.key()).cloned() else {
+        return Ok(());
+    };
     let mut namespace = document::value_of(resource, &stored);
     let mut all = namespace.items("status.conditions").to_vec();
     all.retain(|condition| !conditions::is_computed(condition));
     all.extend(why.map(|why| conditions::failure(&stored, why)));
     if all == namespace.items("status.conditions") {
-        return None;
+        return Ok(());
     }
     namespace.set_or_omit("status.conditions", all);
-    document::put_as(write, resource, namespace, stored.spec).ok()
+    document::put_as(write, resource, namespace, stored.spec)
 }
 
 /// Reports that the volumes of Compose services outlive their namespace.

@@ -5,7 +5,7 @@
 //! the controllers of Kubernetes do.
 
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
-use gantry_model::resource::{Kind, Resource};
+use gantry_model::resource::Resource;
 use gantry_model::spec::{DataKind, ServiceSpec};
 use gantry_state::{Change, Key, State};
 use serde_json::{Value, json};
@@ -28,7 +28,7 @@ pub(crate) static CONFIG_MAPS: Provided = Provided {
     name: ROOT_CA,
 };
 
-const ROOT_CA: &str = "kube-root-ca.crt";
+pub(crate) const ROOT_CA: &str = "kube-root-ca.crt";
 
 impl Provided {
     fn entry(&self, resource: &ResourceType, namespace: &str) -> Entry {
@@ -168,21 +168,13 @@ pub(crate) fn keep_referenced(write: &mut Write<'_>, namespace: &str, spec: &Ser
     Ok(())
 }
 
-/// Iterates over the stored `kube-root-ca.crt` that a client or a rotation of the CA has made wrong.
-pub(crate) fn outdated_root_cas(state: &State) -> impl Iterator<Item = &Resource> {
-    let trusted = state.cluster().map(|cluster| cluster.trusted_pem()).unwrap_or_default();
-    state.resources(Kind::Config).filter(move |stored| {
-        let is_current = || {
-            let entries = stored.data().map(|(_, object)| &object.data);
-            entries.is_some_and(|entries| {
-                entries.len() == 1
-                    && entries
-                        .get("ca.crt")
-                        .is_some_and(|content| content.0 == trusted.as_bytes())
-            })
-        };
-        stored.metadata.name.as_str() == ROOT_CA && !stored.metadata.document.is_empty() && !is_current()
-    })
+/// Returns whether a stored `kube-root-ca.crt` has anything but the `trusted` certificates.
+pub(crate) fn is_outdated_root_ca(stored: &Resource, trusted: &str) -> bool {
+    let is_current = stored.data().is_some_and(|(_, object)| {
+        let content = object.data.get("ca.crt");
+        object.data.len() == 1 && content.is_some_and(|content| content.0 == trusted.as_bytes())
+    });
+    !stored.metadata.document.is_empty() && !is_current
 }
 
 /// Gives a stored `kube-root-ca.crt` the trusted certificates.

@@ -211,7 +211,19 @@ impl Pass<'_> {
                 }
                 let owners = (!is_garbage).then_some(kept.as_slice());
                 let step = |state: &State| collect_dependent(state, self.context.env.as_ref(), key, metadata, owners);
-                self.context.commit_step(step).await.map(drop).map_err(cluster_error)
+                if step(&self.context.raft.state())?.ops.is_empty() {
+                    return Ok(());
+                }
+                let decide = |state: &State| {
+                    step(state)
+                        .map(Into::into)
+                        .map_err(|status| ApiError::invalid("", status.message))
+                };
+                self.context
+                    .commit_unchecked(decide)
+                    .await
+                    .map(drop)
+                    .map_err(cluster_error)
             }
         }
     }

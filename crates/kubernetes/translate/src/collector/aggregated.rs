@@ -3,14 +3,16 @@
 use gantry_auth::Principal;
 use gantry_env::Env;
 use gantry_kube_objects::types::split_api_version;
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::resource::{Kind, Resource, ResourceKey};
 use gantry_state::{Key, State, Transaction};
 use serde_json::Value;
 
-use super::{Batch, delete};
+use super::batch::Batch;
+use super::checks::Verdict;
+use super::deletion::delete;
 use crate::document::FINALIZER_FOREGROUND;
-use crate::{ObjectKey, Write, document, uid, verbs};
+use crate::{ObjectKey, document, uid, verbs};
 
 /// Returns whether the object of this server that an owner reference in `namespace` names is gone, or waits for its dependents to go.
 /// An owner that cannot be looked up is not gone.
@@ -63,34 +65,39 @@ pub fn stored_dependents(state: &State) -> Vec<(ResourceKey, Value)> {
 
 /// Returns the transaction that leaves such an object with these owners, or with `None` deletes it. It has no operations if the uid or
 /// the owners are no longer those in `seen`.
-#[must_use]
+///
+/// # Errors
+/// Fails if the write is refused.
 pub fn collect_dependent(
     state: &State,
     env: &dyn Env,
     key: &ResourceKey,
     seen: &Value,
     owners: Option<&[Value]>,
-) -> Transaction {
+) -> Result<Transaction, Status> {
     let principal = Principal::task("garbage-collector");
-    let mut batch = Batch {
-        write: Write::new(state, env, &principal, &[]),
-        size: Default::default(),
-    };
+    // The caller has asked the webhooks.
+    let ask = |_| Verdict::Passed;
+    let mut batch = Batch::new(state, env, &principal, &ask);
     batch.add(|write| {
-        let resource = document::type_of(state, key)?;
-        let stored = state.resource(key)?;
+        let Some((resource, stored)) = document::type_of(state, key).zip(state.resource(key)) else {
+            return Ok(());
+        };
         let mut object = document::value_of(&resource, stored);
         if ["uid", "ownerReferences"]
             .iter()
             .any(|field| object["metadata"][field] != seen[field])
         {
-            return None;
+            return Ok(());
         }
         let Some(owners) = owners else {
             return delete(write, &Key::Resource(key.clone()));
         };
         object.set_or_omit("metadata.ownerReferences", owners.to_vec());
-        document::put_as(write, &resource, object, stored.spec.clone()).ok()
+        document::put_as(write, &resource, object, stored.spec.clone())
     });
-    batch.write.finish().0
+    match batch.outcome.error {
+        Some(error) => Err(error),
+        None => Ok(batch.write.finish().0),
+    }
 }

@@ -2,8 +2,6 @@
 //!
 //! **Invariant:** such a claim has no owner, so it outlives its slot and its service.
 
-use std::cell::OnceCell;
-
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::ObjectRef;
@@ -13,36 +11,53 @@ use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::Service;
 use gantry_model::resource::format_amount;
 use gantry_model::spec::VolumePolicy;
-use gantry_state::{Key, NewEvent, Op};
+use gantry_state::{Change, Key, NewEvent, Op, State};
 use serde_json::json;
 
-use super::Batch;
-use crate::csi_volumes::{REQUEST, new_claim, size_at, trash};
+use super::batch::Batch;
+use super::changes::{self, CLAIMS, CLASSES, VOLUMES};
+use super::controller::{Definition, Reconciler};
+use crate::csi_volumes::{REQUEST, new_claim, size_at};
 use crate::storage::stateful_sets::CLAIM;
-use crate::{ObjectKey, Write, uid, verbs};
+use crate::{ObjectKey, Write, document, uid, verbs};
 
-/// Fills the batch with the missing and the expanded claims, or with the reasons why they are refused.
-pub(super) fn manage(batch: &mut Batch<'_>) {
-    // Earlier steps of the batch may have moved a volume to the trash.
-    let state = batch.write.state().clone();
-    let deleted = OnceCell::new();
-    for service in state
-        .services_with_data()
-        .filter(|service| !service.deleting && service.owner.is_none())
-    {
-        for (pattern, policy) in service.spec.class_volumes() {
-            let deleted = deleted.get_or_init(|| trash::entries(&state));
-            manage_volume(batch, service, (pattern, policy), deleted);
+/// A claim that is missing can wait for its class, or for a volume in the trash.
+pub(super) const DECLARED_CLAIMS: Definition = Definition::new::<DeclaredClaims>("declared-claims", |change| {
+    changes::is_of_service(change, declares_claims)
+        || [CLAIMS, CLASSES, VOLUMES]
+            .iter()
+            .any(|documents| documents.contains(&change.key))
+});
+
+#[derive(Default)]
+struct DeclaredClaims;
+
+fn declares_claims(service: &Service) -> bool {
+    !service.deleting
+        && service.owner.is_none()
+        && service.spec.volume_policies.iter().any(|policy| policy.class.is_some())
+}
+
+impl Reconciler for DeclaredClaims {
+    fn list(&mut self, state: &State) -> Vec<Key> {
+        changes::services_where(state, declares_claims)
+    }
+
+    fn affected(&mut self, state: &State, changes: &[Change]) -> Vec<Key> {
+        changes::services_near(state, changes, CLAIMS, declares_claims)
+    }
+
+    fn sync(&self, batch: &mut Batch<'_>, key: &Key) {
+        if let Some(service) = changes::service(batch.state, key).filter(|service| declares_claims(service)) {
+            for (pattern, policy) in service.spec.class_volumes() {
+                manage_volume(batch, service, pattern, policy);
+            }
         }
     }
 }
 
-fn manage_volume(
-    batch: &mut Batch<'_>,
-    service: &Service,
-    (pattern, policy): (&str, &VolumePolicy),
-    deleted: &[trash::Entry],
-) {
+/// Adds the missing and the expanded claims of one volume, or the reasons why they are refused.
+fn manage_volume(batch: &mut Batch<'_>, service: &Service, pattern: &str, policy: &VolumePolicy) {
     for volume in service.spec.volume_instances(pattern) {
         let own = claim_of(&volume).filter(|(namespace, _)| *namespace == service.namespace.as_str());
         let Some((namespace, name)) = own.filter(|_| !batch.is_full()) else {
@@ -50,10 +65,12 @@ fn manage_volume(
         };
         let key = ObjectKey::new(namespace, name);
         if batch.write.state().static_claim(&volume).is_none()
-            && let Some(entry) = deleted
+            && let Some(entry) = batch
+                .trash()
                 .iter()
                 .find(|entry| entry.volume == volume && entry.was_in_use())
         {
+            batch.wait();
             batch.add(|write| report(write, service, &key, &entry.explain_wait()));
             continue;
         }
@@ -69,11 +86,12 @@ fn manage_volume(
             Err(status) => Some(status.to_string()),
         };
         if let Some(reason) = refusal {
+            batch.wait();
             batch.add(|write| report(write, service, &key, &reason));
             // The claims of the other slots would fail for the same reason.
             return;
         }
-        batch.add(|write| write.add(step).ok());
+        batch.add(|write| write.add(step));
     }
 }
 
@@ -95,11 +113,21 @@ fn store(write: &mut Write<'_>, key: &ObjectKey, policy: &VolumePolicy) -> Resul
     verbs::put(write, resource, "", Some(&old), &claim).map(drop)
 }
 
-/// Records a warning for the claim and for the service. Fails while the claim has that event, so that it is not repeated.
-fn report(write: &mut Write<'_>, service: &Service, claim: &ObjectKey, reason: &str) -> Option<()> {
+/// Records a warning for the claim and for the service. It is not repeated while the claim has that event.
+fn report(write: &mut Write<'_>, service: &Service, claim: &ObjectKey, reason: &str) -> Result<(), Status> {
     let message = format!("claim {}: {reason}", claim.name);
     let message = truncate(&message, MESSAGE_BYTES_MAX);
     let name = format!("{}.{}", service.id, uid::of_view(0, reason));
+    let events = ResourceType::named(KubeKind::Event);
+    if document::stored(
+        write.state(),
+        events,
+        &ObjectKey::new(claim.namespace.as_str(), name.as_str()),
+    )
+    .is_some()
+    {
+        return Ok(());
+    }
     let now = format_time(write.env.now().0);
     let event = json!({
         "kind": KubeKind::Event, "apiVersion": "v1",
@@ -108,9 +136,7 @@ fn report(write: &mut Write<'_>, service: &Service, claim: &ObjectKey, reason: &
         "reason": "ProvisioningFailed", "message": message, "type": "Warning",
         "firstTimestamp": now, "lastTimestamp": now, "count": 1,
     });
-    verbs::put(write, ResourceType::named(KubeKind::Event), "", None, &event).ok()?;
+    verbs::put(write, events, "", None, &event)?;
     let object = ObjectRef::service(&service.namespace, &service.name);
-    write
-        .add_ops(vec![Op::Record(NewEvent::new(object, EventKind::Warning, message))])
-        .ok()
+    write.add_ops(vec![Op::Record(NewEvent::new(object, EventKind::Warning, message))])
 }

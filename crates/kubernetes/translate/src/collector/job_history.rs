@@ -2,30 +2,68 @@
 //!
 //! The reconciler counts only scheduled runs. Each run that it deletes is also beyond the limits here, so the two never disagree.
 
-use gantry_kube_objects::{Json, KubeKind, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::Uid;
 use gantry_model::object::Service;
-use gantry_state::{Key, State};
+use gantry_state::{Change, Key, State};
 
+use super::batch::Batch;
+use super::changes::{self, JOBS};
+use super::controller::{Definition, Reconciler};
 use crate::appearance::{identity, service_of};
 use crate::{DeleteOptions, ObjectKey, Propagation, Write, document, uid, verbs};
 
 /// The service account in `kube-system` that deletes such Jobs in Kubernetes.
-pub(super) const CONTROLLER: &str = "cronjob-controller";
+const CONTROLLER: &str = "cronjob-controller";
 
-/// Returns the services of the oldest finished Jobs beyond the limits. Returns none unless `cron_job` has a submitted one.
-pub(super) fn surplus<'a>(state: &'a State, cron_job: &'a Service) -> Vec<&'a Service> {
+pub(super) const JOB_HISTORIES: Definition = Definition::new::<JobHistories>("job-histories", |change| {
+    JOBS.contains(&change.key) || changes::is_of_service(change, |service| service.spec.mode.is_job())
+})
+.polled_slowly();
+
+#[derive(Default)]
+struct JobHistories;
+
+fn is_cron_job(service: &Service) -> bool {
+    service.spec.cron.is_some()
+}
+
+impl Reconciler for JobHistories {
+    fn list(&mut self, state: &State) -> Vec<Key> {
+        changes::services_where(state, is_cron_job)
+    }
+
+    fn affected(&mut self, state: &State, changes: &[Change]) -> Vec<Key> {
+        changes::services_near(state, changes, JOBS, is_cron_job)
+    }
+
+    fn sync(&self, batch: &mut Batch<'_>, key: &Key) {
+        let state = batch.state;
+        let Some(cron_job) = changes::service(state, key).filter(|service| is_cron_job(service)) else {
+            return;
+        };
+        let (_, _, owner) = identity(cron_job);
+        let submitted = Vec::from_iter(
+            state
+                .owned_by(owner)
+                .filter_map(|key| controlled_job(state, key, owner)),
+        );
+        if submitted.is_empty() {
+            return;
+        }
+        // The end of any of its jobs can make another one surplus.
+        batch.wait();
+        for job in surplus(state, cron_job, submitted) {
+            batch.add_deletion(&Key::Service(job.id), CONTROLLER, |write| delete(write, job));
+        }
+    }
+}
+
+/// Returns the services of the oldest finished Jobs beyond the limits, among the submitted `jobs` and the scheduled runs.
+fn surplus<'a>(state: &'a State, cron_job: &'a Service, mut jobs: Vec<&'a Service>) -> Vec<&'a Service> {
     let Some(cron) = &cron_job.spec.cron else {
         return Vec::new();
     };
-    let (_, _, owner) = identity(cron_job);
-    let mut jobs: Vec<&Service> = state
-        .owned_by(owner)
-        .filter_map(|key| controlled_job(state, key, owner))
-        .collect();
-    if jobs.is_empty() {
-        return jobs;
-    }
     jobs.extend(
         state
             .services_in(&cron_job.namespace)
@@ -60,14 +98,16 @@ fn controlled_job<'a>(state: &'a State, key: &Key, owner: Uid) -> Option<&'a Ser
 }
 
 /// Deletes the Job of a service with its pods, as a client would.
-pub(super) fn delete(write: &mut Write<'_>, service: &Service) -> Option<()> {
+fn delete(write: &mut Write<'_>, service: &Service) -> Result<(), Status> {
     let resource = ResourceType::named(KubeKind::Job);
     let (_, name, _) = identity(service);
     let key = ObjectKey::new(service.namespace.as_str(), name.as_str());
-    let job = verbs::get(write.state(), resource, &key)?.value;
+    let Some(job) = verbs::get(write.state(), resource, &key) else {
+        return Ok(());
+    };
     let options = DeleteOptions {
         propagation: Some(Propagation::Background),
         ..DeleteOptions::default()
     };
-    verbs::handler_of(resource).delete(write, resource, &job, &options).ok()
+    verbs::handler_of(resource).delete(write, resource, &job.value, &options)
 }

@@ -209,19 +209,21 @@ fn add_pools(write: &mut Write<'_>, resource: &ResourceType, cidr: &Value) -> Re
     Ok(changes.add_service_pools)
 }
 
-/// Removes the pools of a deleted ServiceCIDR, and passes the parts that others cover to those. Returns `None` while an address is in
+/// Removes the pools of a deleted ServiceCIDR, and passes the parts that others cover to those. Returns false while an address is in
 /// no other, or no pool would be left.
-pub(crate) fn remove_pools(write: &mut Write<'_>, deleted: &Resource) -> Option<()> {
+pub(crate) fn remove_pools(write: &mut Write<'_>, deleted: &Resource) -> Result<bool, Status> {
     let resource = ResourceType::named(KIND);
     let state = write.state().clone();
     let mut own = document::value_of(resource, deleted);
     let mut removed = parse_ranges(&own, FIELD_SETTINGS);
     removed.retain(|pool| service_pools(&state).contains(pool));
-    let mut cluster = state.cluster()?.clone();
+    let Some(mut cluster) = state.cluster().cloned() else {
+        return Ok(false);
+    };
     let kept = &mut cluster.config.service_pools;
     kept.retain(|pool| !removed.contains(pool));
     own.set(FIELD_SETTINGS, json!([]));
-    document::put(write, resource, &own).ok()?;
+    document::put(write, resource, &own)?;
     for mut other in submitted(&state) {
         let ranges = parse_ranges(&other, "spec.cidrs");
         let shared = ranges.iter().flat_map(|range| {
@@ -233,15 +235,16 @@ pub(crate) fn remove_pools(write: &mut Write<'_>, deleted: &Resource) -> Option<
             kept.extend(&inherited);
             let all = [parse_ranges(&other, FIELD_SETTINGS), inherited].concat();
             other.set(FIELD_SETTINGS, json!(all));
-            document::put(write, resource, &other).ok()?;
+            document::put(write, resource, &other)?;
         }
     }
     let frontends = state.all_claimants().filter_map(|claimant| claimant.frontend());
     let mut addresses = frontends.flat_map(|frontend| frontend.networks.values().filter_map(|network| network.vip));
     let is_orphaned = |vip| pools::containing(&removed, vip).is_some() && pools::containing(kept, vip).is_none();
     if addresses.any(is_orphaned) || !(1..=POOLS_MAX).contains(&kept.len()) {
-        return None;
+        return Ok(false);
     }
     write.depend_on(Key::Cluster);
-    write.add_ops(vec![Op::put(cluster)]).ok()
+    write.add_ops(vec![Op::put(cluster)])?;
+    Ok(true)
 }

@@ -39,7 +39,7 @@ fn is_provisioned(volume: &Value) -> bool {
     volume.text("spec.csi.driver") == provisioned::DRIVER
 }
 
-fn capacity(volume: &Value) -> Option<u64> {
+pub(super) fn capacity(volume: &Value) -> Option<u64> {
     amount("storage", volume.at("spec.capacity.storage"))
 }
 
@@ -67,8 +67,17 @@ pub(crate) fn has_claim(state: &State, volume: &Value) -> bool {
     claim_of(state, volume).is_some_and(|claim| is_bound(volume, &claim))
 }
 
+/// Returns whether a stored claim is bound to a submitted volume, or has a provisioned one.
+pub(crate) fn has_volume(state: &State, claim: &Value) -> bool {
+    if static_of(claim).is_some() {
+        return claim.text("status.phase") == "Bound";
+    }
+    let key = ObjectKey::of(claim);
+    records(state, &volume_of(&key.namespace, &key.name)).next().is_some()
+}
+
 /// Applies the rules of `FindMatchingVolume` and `checkVolumeSatisfyClaim`.
-fn suits(volume: &Value, claim: &Value) -> bool {
+pub(super) fn suits(volume: &Value, claim: &Value) -> bool {
     let wanted = claim.text("spec.volumeName");
     let modes = volume.strings("spec.accessModes");
     let is_selected = || {

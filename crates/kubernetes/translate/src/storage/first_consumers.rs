@@ -3,7 +3,7 @@
 //! **Invariant:** the claims of a pod get their volumes for one node, in one transaction.
 //! Out of scope: selecting the node (`gantry_reconcile::select_nodes`).
 
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::NodeId;
 use gantry_model::object::Node;
 use gantry_model::resource::ResourceKey;
@@ -84,19 +84,27 @@ pub(crate) fn offers(state: &State, volumes: &[Value], keys: &[ResourceKey]) -> 
     state.nodes().filter_map(offer).collect()
 }
 
-/// Binds the claims of a pod to volumes of the node, and has the others provisioned there. Fails if another pod was faster.
-pub(crate) fn bind_on_node(write: &mut Write<'_>, keys: &[ResourceKey], node: NodeId) -> Option<()> {
+/// Binds the claims of a pod to volumes of the node, and has the others provisioned there. Returns false if another pod was faster.
+pub(crate) fn bind_on_node(write: &mut Write<'_>, keys: &[ResourceKey], node: NodeId) -> Result<bool, Status> {
     let state = write.state().clone();
-    let node = state.node(node)?;
-    let claims = read(&state, &binding::offered_volumes(&state), keys)?;
-    for (waiting, volume) in claims.iter().zip(choose(&claims, node)?) {
+    let Some((node, claims)) = state
+        .node(node)
+        .zip(read(&state, &binding::offered_volumes(&state), keys))
+    else {
+        return Ok(false);
+    };
+    let Some(chosen) = choose(&claims, node) else {
+        return Ok(false);
+    };
+    for (waiting, name) in claims.iter().zip(chosen) {
         let mut claim = waiting.claim.clone();
-        match volume {
-            Some(name) => binding::bind(write, &mut claim, binding::offered_volume(&state, name)?).ok()?,
+        match name.map(|name| binding::offered_volume(&state, name)) {
+            Some(Some(volume)) => binding::bind(write, &mut claim, volume)?,
+            Some(None) => return Ok(false),
             None => claim.at_mut("metadata.annotations")[pending::SELECTED_NODE] = node.name.as_str().into(),
         }
-        document::put(write, ResourceType::named(CLAIM), &claim).ok()?;
-        binding::sync_claim(write, &[], &ObjectKey::of(&claim)).ok()?;
+        document::put(write, ResourceType::named(CLAIM), &claim)?;
+        binding::sync_claim(write, &[], &ObjectKey::of(&claim))?;
     }
-    Some(())
+    Ok(true)
 }

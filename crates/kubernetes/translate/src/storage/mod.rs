@@ -18,6 +18,7 @@ pub(crate) mod resize;
 mod settings;
 pub(crate) mod stateful_sets;
 pub(crate) mod trash;
+mod volume_index;
 mod volumes;
 
 use gantry_kube_objects::defaults::STORAGE_CLASS;
@@ -34,7 +35,7 @@ use crate::built_in::WithBuiltIns;
 use crate::document::entry;
 use crate::{Object, document, uid};
 
-pub(crate) use binding::{has_claim, is_static, offered_volumes, sync_claim, sync_volume};
+pub(crate) use binding::{has_claim, has_volume, is_static, offered_volumes, sync_claim, sync_volume};
 pub(crate) use claims::{Claims, FINALIZER, check_templates};
 pub(crate) use classes::Classes;
 pub(crate) use first_consumers::{bind_on_node, offers};
@@ -43,9 +44,10 @@ pub(crate) use pending::SELECTED_NODE;
 pub(crate) use pending::event_of;
 pub(crate) use policies::{authorize, configure, has_settings};
 pub use policies::{inherit_backup_policy, track_csi_backups};
-pub(crate) use provisioned::{reassigned, take_from_claim};
+pub(crate) use provisioned::{is_reassigned, take_from_claim};
 pub(crate) use reclaim::{DELETE, release_volumes, warn_of_namespace};
 pub(crate) use stateful_sets::apply_retention_policy;
+pub(crate) use volume_index::{Offer, VolumeIndex};
 pub(crate) use volumes::Volumes;
 
 const CLAIM: KubeKind = KubeKind::PersistentVolumeClaim;

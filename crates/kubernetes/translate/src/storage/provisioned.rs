@@ -93,12 +93,20 @@ fn is_claim_gone(state: &State, reference: &Value) -> bool {
 
 /// Iterates over the released volumes that a client has made available.
 pub(super) fn available(state: &State) -> impl Iterator<Item = Value> {
-    // A volume without a document still refers to its former claim.
-    let released = state
+    state
         .volumes("")
-        .filter(|record| !record.document.0.is_empty() && record.is_released());
-    let views = released.filter_map(move |record| Some(view(state, record)?.value));
-    views.filter(|volume| volume.text("status.phase") == "Available")
+        .filter_map(move |record| available_view(state, record))
+}
+
+/// Returns whether a client has written to a released volume. One without a document still refers to its former claim.
+pub(super) fn may_be_available(record: &VolumeRecord) -> bool {
+    !record.document.0.is_empty() && record.is_released() && record.csi.is_none()
+}
+
+/// Returns the volume of a record if it is one of the [`available`] ones.
+pub(super) fn available_view(state: &State, record: &VolumeRecord) -> Option<Value> {
+    let volume = may_be_available(record).then(|| view(state, record))??.value;
+    (volume.text("status.phase") == "Available").then_some(volume)
 }
 
 /// Returns whether the directory of the volume `name` can be named after a claim, and released from it.
@@ -265,24 +273,21 @@ fn retained_data(state: &State, record: &VolumeRecord) -> String {
     format!("the data is retained; `gantry volume rm {name} --node {node}` deletes it{later}")
 }
 
-/// Iterates over the bound volumes whose `claimRef` a client has pointed to another claim.
-pub(crate) fn reassigned(state: &State) -> impl Iterator<Item = &VolumeRecord> {
-    let written = state
-        .volumes("")
-        .filter(|record| !record.document.0.is_empty() && !record.is_released());
-    written.filter(move |record| written_metadata(state, record).has("spec.claimRef"))
+/// Returns whether a client has pointed the `claimRef` of a bound volume to another claim.
+pub(crate) fn is_reassigned(state: &State, record: &VolumeRecord) -> bool {
+    let is_written = !record.document.0.is_empty() && !record.is_released() && record.csi.is_none();
+    is_written && written_metadata(state, record).has("spec.claimRef")
 }
 
-/// Takes such a volume from its claim, which is then `Lost`. Returns `None` while it is in use.
-pub(crate) fn take_from_claim(write: &mut Write<'_>, record: &VolumeRecord) -> Option<()> {
+/// Takes such a volume from its claim, which is then `Lost`. Returns false while it is in use.
+pub(crate) fn take_from_claim(write: &mut Write<'_>, record: &VolumeRecord) -> Result<bool, Status> {
     let state = write.state().clone();
-    let mut claim = reclaim::claim_of_record(&state, record)?;
-    let (namespace, name) = claim_of(&record.name)?;
-    let stored = state.resource(&claim_key(namespace, &name))?;
-    if is_in_use(&state, stored) || record.renamed_from.is_some() {
-        return None;
-    }
-    reclaim::release(write, record, &claim).ok()?;
+    let stored = claim_of(&record.name).and_then(|(namespace, name)| state.resource(&claim_key(namespace, &name)));
+    let is_idle = stored.is_some_and(|stored| !is_in_use(&state, stored)) && record.renamed_from.is_none();
+    let Some(mut claim) = reclaim::claim_of_record(&state, record).filter(|_| is_idle) else {
+        return Ok(false);
+    };
+    reclaim::release(write, record, &claim)?;
     let volume = volume_name(&state, record);
     claim.set("spec.volumeName", volume.as_str());
     claim.set("status.phase", "Lost");
@@ -292,5 +297,6 @@ pub(crate) fn take_from_claim(write: &mut Write<'_>, record: &VolumeRecord) -> O
         ..StaticClaim::default()
     };
     set_settings(&state, &mut claim, Some(lost));
-    document::put(write, ResourceType::named(CLAIM), &claim).ok()
+    document::put(write, ResourceType::named(CLAIM), &claim)?;
+    Ok(true)
 }

@@ -4,7 +4,7 @@
 
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::quantity::Quantity;
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::ByteSize;
 use gantry_model::claim_volumes::claim_of;
 use gantry_model::csi::{CsiPhase, CsiVolume, CsiVolumeReport};
@@ -30,7 +30,22 @@ pub(crate) fn request(state: &State, claim: &mut Value, volume: &Value) {
 }
 
 /// Writes the nodes' results to the claim of a volume that is being expanded. Returns the event for a changed claim.
-pub(crate) fn record_result(write: &mut Write<'_>, volume: &CsiVolume) -> Option<Value> {
+pub(crate) fn record_result(write: &mut Write<'_>, volume: &CsiVolume) -> Result<Option<Value>, Status> {
+    let Some(Reported { claim, event }) = apply_reports(write, volume) else {
+        return Ok(None);
+    };
+    document::put(write, ResourceType::named(CLAIM), &claim)?;
+    Ok(Some(event))
+}
+
+/// A claim with the results of the nodes, and the event about them.
+struct Reported {
+    claim: Value,
+    event: Value,
+}
+
+/// Returns `None` if the nodes have reported nothing new.
+fn apply_reports(write: &Write<'_>, volume: &CsiVolume) -> Option<Reported> {
     let state = write.state().clone();
     state.csi_volume(&volume.claim).filter(|bound| bound.id == volume.id)?;
     let size = state.static_claim(&volume.claim)?.expand_to?;
@@ -56,8 +71,7 @@ pub(crate) fn record_result(write: &mut Write<'_>, volume: &CsiVolume) -> Option
         event.set("type", "Warning");
         event
     };
-    document::put(write, ResourceType::named(CLAIM), &claim).ok()?;
-    Some(event)
+    Some(Reported { claim, event })
 }
 
 /// Returns the reports of the ready nodes that may use a volume and have staged it.

@@ -31,6 +31,8 @@ pub(crate) struct Member {
     pub claim: Value,
     /// Whether the set wants its pod, or that is still running.
     pub has_pod: bool,
+    /// Whether the set no longer wants its pod.
+    pub is_scaled_in: bool,
 }
 
 /// Updates the claims of a set in the write that stores it, so that a deletion right after a change of the policy follows the new one.
@@ -153,6 +155,7 @@ pub(crate) fn members(state: &State, set: &Value, replicas: u32) -> Vec<Member> 
             members.push(Member {
                 claim: document::value_of(ResourceType::named(CLAIM), stored),
                 has_pod: wanted.contains(&ordinal) || is_in_use(state, stored),
+                is_scaled_in: !wanted.contains(&ordinal),
             });
         }
     }

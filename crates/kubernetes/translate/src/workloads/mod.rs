@@ -36,7 +36,7 @@ use crate::{Entry, ObjectKey, Write, document, uid};
 
 pub use crate::appearance::{object_of, service_of};
 pub(crate) use objects::Workloads;
-pub(crate) use revisions::{CONTROLLER_REVISIONS, REPLICA_SETS, expired_revisions};
+pub(crate) use revisions::{CONTROLLER_REVISIONS, REPLICA_SETS, has_left_history, is_revision};
 pub(crate) use template::{is_mutated, of_pods as pod_template};
 
 /// Whether the service has outlived its object, which was deleted with the policy `Orphan`.

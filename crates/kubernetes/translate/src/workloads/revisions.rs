@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::object::{Replica, Service};
 use gantry_model::phase::Desired;
-use gantry_model::resource::{Kind, Resource, Spec};
-use gantry_state::{Change, Key, Object as Record, Op, State};
+use gantry_model::resource::Resource;
+use gantry_state::{Change, Object as Record, Op, State};
 use serde_json::Value;
 
 use super::history::{self, IS_REVISION, View};
@@ -24,27 +24,20 @@ pub(crate) static REPLICA_SETS: Revisions<Workloads> = Revisions { submitted: Wo
 
 pub(crate) static CONTROLLER_REVISIONS: Revisions<Stored> = Revisions { submitted: Stored };
 
-/// Iterates over the documents of the ReplicaSets and ControllerRevisions that have left the history of their workloads.
-pub(crate) fn expired_revisions(state: &State) -> impl Iterator<Item = Key> {
-    let is_expired = move |stored: &&Resource| {
-        let Spec::Generic(generic) = &stored.spec else {
-            return false;
-        };
-        let resource = match (generic.generic_type.group.as_str(), generic.generic_type.kind.as_str()) {
-            ("apps", "replicasets") => ResourceType::named(KubeKind::ReplicaSet),
-            ("apps", "controllerrevisions") => ResourceType::named(KubeKind::ControllerRevision),
-            _ => return false,
-        };
-        let owners = stored.metadata.owners.iter();
-        let mut hosts = owners.flat_map(|owner| history::owned_services(state, owner.uid));
-        let Some(host) = hosts.find(|service| history::has_history(state, resource, service)) else {
-            return false;
-        };
-        let key = ObjectKey::new(host.namespace.as_str(), stored.metadata.name.as_str());
-        View::find(state, resource, &key).is_none() && document::value_of(resource, stored).is_true(IS_REVISION)
+/// Returns whether a stored ReplicaSet or ControllerRevision is the document of a revision, and not a submitted object.
+pub(crate) fn is_revision(resource: &ResourceType, stored: &Resource) -> bool {
+    document::value_of(resource, stored).is_true(IS_REVISION)
+}
+
+/// Returns whether the revision of such a document has left the history of its workload.
+pub(crate) fn has_left_history(state: &State, resource: &ResourceType, stored: &Resource) -> bool {
+    let owners = stored.metadata.owners.iter();
+    let mut hosts = owners.flat_map(|owner| history::owned_services(state, owner.uid));
+    let Some(host) = hosts.find(|service| history::has_history(state, resource, service)) else {
+        return false;
     };
-    let expired = state.resources(Kind::Generic).filter(is_expired);
-    expired.map(|stored| Key::Resource(stored.key()))
+    let key = ObjectKey::new(host.namespace.as_str(), stored.metadata.name.as_str());
+    View::find(state, resource, &key).is_none()
 }
 
 /// Returns the entries of all revisions of a service, or of one.

@@ -10,6 +10,7 @@ mod certificates;
 mod claims;
 mod class_volumes;
 mod cluster;
+mod controllers;
 mod cron_jobs;
 mod csi_objects;
 mod csi_placement;

@@ -13,7 +13,7 @@ pub use client::{assert_refused, condition};
 use gantry_auth::Principal;
 use gantry_env::{Env, FreshIds, Seeded};
 use gantry_kube_translate::workloads::pods::{name_of, replica_named};
-use gantry_kube_translate::{Write, native_quota};
+use gantry_kube_translate::{CONTROLLERS, CSI_OBJECTS, Verdict, Write, controller, native_quota};
 use gantry_leader::admission::{self, policy};
 use gantry_leader::tasks::garbage;
 use gantry_leader::volumes::deletion::{self, Step};
@@ -43,6 +43,9 @@ pub struct Cluster {
     controller: Controller,
     /// Runs once the Gateway API is installed.
     gateways: Option<gantry_kube_translate::gateway::Controller>,
+    controllers: Vec<controller::Controller>,
+    /// The number of objects that each of them has examined.
+    pub examined: BTreeMap<&'static str, usize>,
     /// The author of the writes.
     pub principal: Principal,
     /// The mutating webhook for the pods of workloads.
@@ -81,6 +84,12 @@ impl Cluster {
             controller: Controller::begin(TERM, state.clone()),
             state,
             gateways: None,
+            controllers: CONTROLLERS
+                .into_iter()
+                .chain([CSI_OBJECTS])
+                .map(controller::Controller::new)
+                .collect(),
+            examined: BTreeMap::new(),
             principal: Principal::admin("test"),
             mutator: None,
             warnings: Vec::new(),
@@ -395,21 +404,49 @@ impl Cluster {
         }
     }
 
-    /// Runs the native garbage collector, and that of the Kubernetes API once the former has nothing to do.
+    /// Runs the native garbage collector, and the controllers of the Kubernetes API once the former has nothing to do.
     fn collect(&mut self) -> bool {
-        let (mut transaction, _) =
-            garbage::collect_garbage(&self.state, &self.env, &garbage::Cursor::default(), &|_| true);
-        if transaction.ops.is_empty() {
-            transaction =
-                gantry_kube_translate::collect(&self.state, &self.env, &|_| gantry_kube_translate::Verdict::Passed);
+        let (garbage, _) = garbage::collect_garbage(&self.state, &self.env, &garbage::Cursor::default(), &|_| true);
+        if !garbage.ops.is_empty() {
+            self.commit(&garbage);
+            return true;
         }
-        if transaction.ops.is_empty() {
-            transaction = gantry_kube_translate::sync_csi(&self.state, &self.env);
+        if self.run_controllers() {
+            return true;
         }
-        if !transaction.ops.is_empty() {
-            self.commit(&transaction);
+        // Every test thus checks that the controllers find from the changes whatever a visit of all objects finds.
+        let missed = gantry_kube_translate::collect(&self.state, &self.env, &|_| Verdict::Passed);
+        if missed.ops.is_empty() {
+            return false;
         }
-        !transaction.ops.is_empty()
+        // An object that waits would be examined within seconds.
+        self.controllers.iter_mut().for_each(controller::Controller::retry);
+        assert!(self.run_controllers(), "no controller has found {:?}", missed.ops);
+        true
+    }
+
+    /// Commits a pass of the first controller that has a step.
+    fn run_controllers(&mut self) -> bool {
+        for controller in &mut self.controllers {
+            controller.poll(&self.state, self.env.monotonic());
+            let pass = controller.plan(&self.state, &self.env, &|_| Verdict::Passed);
+            *self.examined.entry(controller.definition().name).or_default() += pass.examined;
+            let transaction = pass.transaction.clone();
+            controller.finish(&self.state, pass);
+            if !transaction.ops.is_empty() {
+                self.commit(&transaction);
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns the objects on which a controller fails, each with its error.
+    pub fn failures(&self) -> Vec<String> {
+        let failures = self.controllers.iter().flat_map(controller::Controller::failures);
+        failures
+            .map(|failure| format!("{}: {}", failure.object, failure.message))
+            .collect()
     }
 
     /// Completes the deletion of one volume, if any is due.
@@ -441,6 +478,13 @@ impl Cluster {
         let (outcome, changes) = self.state.apply(self.state.revision() + 1, TERM, transaction);
         assert!(matches!(outcome, Outcome::Committed { .. }), "{outcome:?}");
         self.controller.changed(self.state.clone(), &changes);
+        for controller in &mut self.controllers {
+            let reads = controller.definition().reads;
+            controller.observe(
+                &self.state,
+                &Vec::from_iter(changes.iter().filter(|change| reads(change)).cloned()),
+            );
+        }
         if let Some(gateways) = &mut self.gateways {
             changes.iter().for_each(|change| gateways.observe(change));
         }

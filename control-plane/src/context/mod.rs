@@ -62,30 +62,37 @@ pub use self::watches::{OpenWatch, Watches};
 ///
 /// The trait object hides the fields from the compiler's `Send` and `Sync` checks. It would otherwise repeat them, down to openraft's
 /// internals, for every future that borrows the context, which doubles the time to check this crate.
-pub struct Context(Box<dyn Borrow<Components> + Send + Sync>);
-
-impl From<Components> for Context {
-    fn from(components: Components) -> Self {
-        Self(Box::new(components))
-    }
-}
+pub struct Context(Box<dyn Borrow<Handles> + Send + Sync>);
 
 impl Deref for Context {
-    type Target = Components;
+    type Target = Handles;
 
-    fn deref(&self) -> &Components {
+    fn deref(&self) -> &Handles {
         (*self.0).borrow()
     }
 }
 
 /// The fields of a [`Context`].
+pub struct Handles {
+    /// The replicated state. It is the only way to write, and may be limited to one term: see [`Context::in_term`].
+    pub raft: Replicated,
+    components: Arc<Components>,
+}
+
+impl Deref for Handles {
+    type Target = Components;
+
+    fn deref(&self) -> &Components {
+        &self.components
+    }
+}
+
+/// What all contexts of a server share.
 pub struct Components {
     /// The ID of this server.
     pub server: ServerId,
     /// The listen port, which may differ from the advertised port.
     pub listen_port: u16,
-    /// The replicated state.
-    pub raft: Replicated,
     /// Clock, randomness and ID generation.
     pub env: Arc<dyn Env>,
     /// The ages by which the leader deletes. It is empty unless this server leads, and the nodes confirm its clock.
@@ -157,6 +164,23 @@ impl Timing {
 }
 
 impl Context {
+    /// Creates the context of a server, whose writes go to whichever server leads.
+    #[must_use]
+    pub fn new(raft: Replicated, components: Components) -> Self {
+        let components = Arc::new(components);
+        Self(Box::new(Handles { raft, components }))
+    }
+
+    /// Returns the context for the work of this server as the leader of `term`. No write through it commits in another term, whichever
+    /// path it takes, and however long its task has stalled.
+    #[must_use]
+    pub fn in_term(&self, term: u64) -> Arc<Self> {
+        Arc::new(Self(Box::new(Handles {
+            raft: self.raft.in_term(term),
+            components: self.components.clone(),
+        })))
+    }
+
     /// Returns the ports of the servers, which nothing may publish.
     pub(crate) fn server_ports(&self) -> Vec<u16> {
         let members = self.raft.members();

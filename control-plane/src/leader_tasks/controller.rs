@@ -75,6 +75,7 @@ pub async fn lead(
         term,
         feed,
         reports,
+        reported_ops: 0,
         proposal: None,
         write_request: None,
         lag: EventLoopLag::default(),
@@ -99,6 +100,8 @@ struct Driver {
     term: Arc<TermHandle>,
     feed: ChangeFeed,
     reports: mpsc::Receiver<Vec<Op>>,
+    /// The number of operations received from `reports`.
+    reported_ops: u64,
     /// The transaction in flight.
     proposal: Option<JoinHandle<Result<Outcome, ProposeError>>>,
     /// A write received on the fast path.
@@ -135,6 +138,7 @@ impl Driver {
             if !self.apply(event) {
                 return;
             }
+            self.publish_written_reports();
             // Also check between ticks, because a continuously busy leader never ticks.
             self.expire_leases();
             self.track_load();
@@ -186,7 +190,10 @@ impl Driver {
             }
             Event::Feed(Some(Update::Reset { state })) => self.controller.resync(state),
             Event::Feed(None) | Event::TermEnded => return false,
-            Event::Reports(Some(ops)) => self.controller.report(ops),
+            Event::Reports(Some(ops)) => {
+                self.reported_ops += ops.len() as u64;
+                self.controller.report(ops);
+            }
             Event::Reports(None) => return false,
             Event::Proposed(result) => {
                 self.proposal = None;
@@ -221,6 +228,14 @@ impl Driver {
             }
         };
         self.controller.proposed(result, self.context.env.monotonic()) == TermStatus::Continue
+    }
+
+    /// Lets the registrations proceed that wait for earlier reports. The controller's own queued operations only delay them.
+    fn publish_written_reports(&self) {
+        if self.proposal.is_none() {
+            let written = self.reported_ops.saturating_sub(self.controller.queued_ops() as u64);
+            self.term.reports.mark_written(written);
+        }
     }
 
     fn expire_leases(&mut self) {

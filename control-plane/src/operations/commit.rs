@@ -245,6 +245,10 @@ impl Context {
         let Some((state, term)) = self.view_as_leader().await else {
             return Ok(None);
         };
+        // This server may lead again in a later term, whose controller would commit the write of an earlier one.
+        if !self.raft.can_commit_in(term) {
+            return Ok(None);
+        }
         let decided = self.isolation.run(cost, || decide(&state)).await;
         let Some(decision) = decided.ok().filter(|decision| !decision.transaction.ops.is_empty()) else {
             return Ok(None);

@@ -69,9 +69,9 @@ const REJOIN_HINT: &str = "restart the agent of each node that joined after the 
 pub(crate) async fn hold(context: &Context) -> Vec<NodeId> {
     let mut since = context.env.monotonic();
     while context.raft.state().recovery_hold().is_some() {
-        let is_leader = context.raft.leadership().borrow().is_leader;
-        if is_leader {
-            match compare(context, &mut since).await {
+        let leadership = context.raft.leadership().borrow().clone();
+        if leadership.is_leader {
+            match compare(&context.in_term(leadership.term), &mut since).await {
                 Ok(Some(compared)) => return compared,
                 Ok(None) => {}
                 Err(error) => tracing::warn!(%error, "failed to compare the nodes with the recovered state"),

@@ -145,10 +145,9 @@ async fn serve(config: ServerConfig, keys: Keyring, shutdown: &CancellationToken
         return Err(error);
     }
     let context = Arc::new_cyclic(|context| {
-        Context::from(Components {
+        let components = Components {
             server,
             listen_port: config.listen.port(),
-            raft,
             env,
             channels: channels.with_tunnels(ServerTunnels(context.clone())),
             term: ArcSwapOption::empty(),
@@ -172,7 +171,8 @@ async fn serve(config: ServerConfig, keys: Keyring, shutdown: &CancellationToken
             backup_schedule: Default::default(),
             machine_pools: config.machine_pools.clone(),
             clock_history: Default::default(),
-        })
+        };
+        Context::new(raft, components)
     });
 
     let udp_heartbeats = Arc::new(UdpHeartbeats::default());

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use gantry_leader::NodeInfo;
 use gantry_model::assignment_digest::AssignmentDigest;
 use gantry_model::object::Role;
-use gantry_model::{ApiError, DurationMs, NodeId};
+use gantry_model::{ApiError, DurationMs, NodeId, Timestamp};
 use gantry_proto::decode_frame;
 use gantry_proto::internal::{Hello, agent_message};
 use gantry_raft::Leader;
@@ -22,7 +22,7 @@ use super::task::{self, Admitted};
 use super::udp_heartbeat::UdpHeartbeats;
 use super::{origin, registration, report};
 use crate::context::Context;
-use crate::context::term::{ReportKind, ReportLimiter, TermHandle};
+use crate::context::term::{ReportKind, ReportLimiter, TermHandle, Turn};
 
 /// Maximum time that an agent's request waits for an election. Elections usually take one or two seconds, and agents time out after
 /// five.
@@ -68,15 +68,30 @@ impl SessionOpener {
             self.context.env.monotonic(),
         );
         counted.map_err(|error| from_error(&error))?;
+        let node_info = self.admit(&term, origin, node_info).await?;
+
+        let mut turn = term.reports.first_turn(origin.node).await;
+        self.check_not_overtaken(&term, &turn, &node_info, clock.now)
+            .map_err(|error| from_error(&error))?;
+        let reporter = turn.supersede();
+        turn.record_hello(clock.now);
+        let registered = registration::register(&self.context, &term, turn, &node_info, origin.source).await;
+        let registered = registered.map_err(|error| from_error(&error))?;
+        if !term.wait_for_revision(registered.revision).await {
+            return Err(not_leader());
+        }
         let admitted = Admitted {
-            node_info: self.admit(&term, origin, node_info).await?,
+            node_info,
+            reporter,
             term,
             origin,
             digest,
             revocations_seen,
         };
         admitted.term.node_clocks().record(origin.node, clock);
-        let messages = task::spawn(self.context.clone(), self.udp_heartbeats.clone(), admitted, incoming);
+        let messages = task::spawn(&self.context, self.udp_heartbeats.clone(), admitted, incoming);
+        // Held until here, so that the sessions of a node open in the order of their registrations.
+        drop(registered.turn);
         Ok(response(with_keepalives(messages, self.context.env.clone())))
     }
 
@@ -132,7 +147,29 @@ impl SessionOpener {
         Err(not_leader())
     }
 
-    /// Checks that the machine may use the node's identity, and registers the node.
+    /// Refuses a hello that the node sent before that of its open session, as a stalled follower relays it once it resumes.
+    ///
+    /// The node's clock may have been set back instead. It is then refused only while its previous session is open and has the lease.
+    fn check_not_overtaken(
+        &self,
+        term: &TermHandle,
+        turn: &Turn,
+        node_info: &NodeInfo,
+        sent_at: Timestamp,
+    ) -> Result<(), ApiError> {
+        let (lease_until, has_session) = term.leases().last_renewal(node_info.id);
+        let is_connected = has_session && self.context.env.monotonic() < lease_until;
+        let state = self.context.raft.shared_state();
+        let known = state.node(node_info.id);
+        let is_same_boot = known.is_some_and(|known| known.facts.instance == node_info.facts.instance);
+        if is_connected && is_same_boot && sent_at < turn.hello_at() {
+            let object = format!("node {}", node_info.name);
+            return Err(ApiError::unavailable(object, "has opened a newer session"));
+        }
+        Ok(())
+    }
+
+    /// Checks that the machine may use the node's identity.
     async fn admit(
         &self,
         term: &TermHandle,
@@ -151,7 +188,7 @@ impl SessionOpener {
         let node_info = node_info.map_err(|error| {
             let events = report::quarantine(&context.raft.state(), node, std::slice::from_ref(&error));
             // If the queue is full, the agent's next attempt records it.
-            drop(term.reports.try_send(events));
+            term.reports.try_push_events(events);
             from_error(&error)
         })?;
         let peer = format!("node {}", node_info.name);
@@ -160,13 +197,8 @@ impl SessionOpener {
             .versions()
             .check_peer(peer, node_info.facts.cluster_versions);
         compatible.map_err(|error| from_error(&error))?;
-        origin::check_unique(context, term, &node_info, source).await?;
-        let registered = registration::register(context, term, &node_info, source).await;
-        let revision = registered.map_err(|error| from_error(&error))?;
-        match term.wait_for_revision(revision).await {
-            true => Ok(node_info),
-            false => Err(not_leader()),
-        }
+        origin::check_unique(&context.in_term(term.term), term, &node_info, source).await?;
+        Ok(node_info)
     }
 }
 

@@ -1,24 +1,64 @@
 //! Stores the node of a session: a known node in its own write, a new one in a batch.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use gantry_leader::admission::Decision;
 use gantry_leader::{NodeInfo, register_all};
 use gantry_model::ApiError;
+use gantry_rpc::task;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::origin;
 use crate::context::Context;
-use crate::context::term::{RegistrationBatcher, TermHandle};
+use crate::context::term::{RegistrationBatcher, TermHandle, Turn};
 
-/// Registers the node as ready and returns the revision of the write.
+/// A stored node.
+pub(super) struct Registered {
+    /// The revision from which the state has it.
+    pub revision: u64,
+    /// The turn that the registration was given.
+    pub turn: Turn,
+}
+
+/// Registers the node as ready. The write keeps the turn even if the caller is cancelled, so that it cannot follow a newer one.
 pub(super) async fn register(
     context: &Context,
-    term: &TermHandle,
+    term: &Arc<TermHandle>,
+    turn: Turn,
     declared: &NodeInfo,
     source: IpAddr,
-) -> Result<u64, ApiError> {
-    let node_info = &origin::verify(context, declared, source).await?;
+) -> Result<Registered, ApiError> {
+    let node_info = origin::verify(context, declared, source).await?;
+    flush_earlier_run(context, term, &turn, &node_info).await?;
+    let context = context.in_term(term.term);
+    let term = term.clone();
+    let storing = task::spawn(async move {
+        let revision = store(&context, &term, &node_info).await?;
+        Ok(Registered { revision, turn })
+    });
+    let crashed = |_| Err(ApiError::internal("session", "failed to register the node").hint("see the server log"));
+    storing.await.unwrap_or_else(crashed)
+}
+
+/// Waits for the queued reports of the agent's previous run. After the registration of the next, they would supersede that one's.
+async fn flush_earlier_run(
+    context: &Context,
+    term: &TermHandle,
+    turn: &Turn,
+    node_info: &NodeInfo,
+) -> Result<(), ApiError> {
+    let is_same_run = (context.raft.shared_state().node(node_info.id))
+        .is_some_and(|known| known.facts.agent_run == node_info.facts.agent_run);
+    if is_same_run {
+        return Ok(());
+    }
+    let flushed = term.ended.run_until_cancelled(term.reports.flush(turn)).await;
+    flushed.ok_or_else(|| ApiError::unavailable("session", "this server is no longer the leader"))
+}
+
+/// Stores the node, and returns the revision of the write.
+async fn store(context: &Context, term: &TermHandle, node_info: &NodeInfo) -> Result<u64, ApiError> {
     let state = context.raft.shared_state();
     let now = context.env.now();
     if state.node(node_info.id).is_none() {

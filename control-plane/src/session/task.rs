@@ -28,7 +28,7 @@ use super::stream::Incoming;
 use super::udp_heartbeat::{HeartbeatSource, UdpHeartbeats};
 use super::{registration, report};
 use crate::agents::node_images;
-use crate::context::term::{Permit, Priority, ReportKind, SessionNotifier, TermHandle, Waiter};
+use crate::context::term::{Permit, Priority, ReportKind, Reporter, SessionNotifier, TermHandle, Waiter};
 use crate::context::{Context, Timing};
 use crate::recovery;
 
@@ -75,6 +75,7 @@ pub(super) struct Admitted {
     pub term: Arc<TermHandle>,
     pub origin: Origin,
     pub node_info: NodeInfo,
+    pub reporter: Reporter,
     /// The digest of the assignments that the node already has.
     pub digest: Option<AssignmentDigest>,
     pub revocations_seen: u64,
@@ -82,12 +83,13 @@ pub(super) struct Admitted {
 
 /// Starts a session and returns its messages for the agent.
 pub(super) fn spawn(
-    context: Arc<Context>,
+    context: &Context,
     udp_heartbeats: Arc<UdpHeartbeats>,
     admitted: Admitted,
     incoming: Incoming,
 ) -> mpsc::Receiver<Bytes> {
     let term = admitted.term;
+    let context = context.in_term(term.term);
     let origin = admitted.origin;
     let node = origin.node;
     let id = context.env.session_id();
@@ -106,6 +108,7 @@ pub(super) fn spawn(
         node,
         id,
         session,
+        reporter: admitted.reporter,
         outgoing,
         timing,
         last_heartbeat_ms: 0,
@@ -133,6 +136,7 @@ struct SessionTask {
     node: NodeId,
     id: SessionId,
     session: gantry_leader::Session,
+    reporter: Reporter,
     outgoing: mpsc::Sender<Bytes>,
     /// The timing in the welcome, which the agent uses for the whole session.
     timing: Timing,
@@ -498,10 +502,13 @@ impl SessionTask {
                     // The node keeps its replicas and its earlier facts.
                     Err(error) => return self.report(report::quarantine(&state, self.node, &[error])).await,
                 };
+                let mut turn = self.reporter.turn().await?;
+                turn.record_hello(clock.now);
                 // Boxed because this future is large and rarely needed, and there is one session per node.
                 Box::pin(registration::register(
                     &self.context,
                     &self.term,
+                    turn,
                     &node_info,
                     self.origin.source,
                 ))
@@ -588,8 +595,8 @@ impl SessionTask {
         if ops.is_empty() {
             return Ok(());
         }
-        let sent = self.term.reports.send(ops).await;
-        sent.map_err(|_| ApiError::unavailable("session", "this server is no longer the leader"))
+        let mut turn = self.reporter.turn().await?;
+        self.term.reports.push(&mut turn, ops).await
     }
 }
 

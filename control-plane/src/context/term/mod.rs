@@ -5,6 +5,7 @@ mod fast_path;
 mod lag;
 mod registration;
 mod report_limiter;
+mod reports;
 mod send_limiter;
 mod warmup;
 
@@ -32,6 +33,8 @@ pub use lag::EventLoopLag;
 use lag::SessionRuntimeLag;
 pub use registration::RegistrationBatcher;
 pub use report_limiter::{ReportKind, ReportLimiter};
+use reports::ReportQueue;
+pub use reports::{Reporter, Turn};
 use send_limiter::SendLimiter;
 pub use send_limiter::{Permit, Priority, Waiter};
 pub use warmup::Warmup;
@@ -60,7 +63,7 @@ pub struct TermHandle {
     /// Cancelled when leadership is lost. All sessions then close, and agents look for the new leader.
     pub ended: CancellationToken,
     /// Agent reports, converted to operations.
-    pub reports: mpsc::Sender<Vec<Op>>,
+    pub reports: ReportQueue,
     /// Notified when an acknowledgement may unblock a drain.
     pub acknowledged: Notify,
     /// Notified when a node reports that requests or connections wait for a replica.
@@ -193,7 +196,7 @@ impl TermHandle {
         let handle = Self {
             term,
             ended: CancellationToken::new(),
-            reports,
+            reports: ReportQueue::new(reports),
             acknowledged: Notify::new(),
             demand_waits: Notify::new(),
             registrations: RegistrationBatcher::default(),

@@ -108,6 +108,7 @@ pub async fn follow(context: Arc<Context>, stop: CancellationToken) {
             stop_term(&context, leading.take()).await;
             let ready = warm_cache.take().unwrap_or_else(|| WarmCache::start(context.clone()));
             if now.is_leader {
+                let context = context.in_term(now.term);
                 leading = Some(start_term(&context, now.term, ready, std::mem::take(&mut compared)));
             } else {
                 warm_cache = Some(ready);

@@ -1,6 +1,8 @@
 //! Tests that a leader partitioned from the quorum commits nothing and steps down in time, and that a partitioned server
 //! misses no revocation.
 
+mod reports;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -114,7 +116,7 @@ impl Server {
         let mut servers = net.servers.lock().unwrap_or_else(PoisonError::into_inner);
         servers.insert(id, raft.clone());
         drop(servers);
-        let context = Arc::new(Context::from(Components {
+        let components = Components {
             pending_tunnels: Default::default(),
             receivers: Default::default(),
             signature_turns: Default::default(),
@@ -126,7 +128,6 @@ impl Server {
             clock_history: Default::default(),
             listen_port: 0,
             server: id,
-            raft,
             env: Arc::new(System),
             channels: Channels::new(credentials.clone()),
             term: ArcSwapOption::empty(),
@@ -141,7 +142,8 @@ impl Server {
             peer_addresses: Default::default(),
             peer_builds: Default::default(),
             watches: Default::default(),
-        }));
+        };
+        let context = Arc::new(Context::new(raft, components));
         let stop = CancellationToken::new();
         Self {
             following: task::spawn(follow(context.clone(), stop.clone())),

@@ -141,13 +141,17 @@ impl Sender {
     async fn save(&mut self, state: &State, channel: &NotificationChannel, changed: Delivery) {
         match &mut self.store {
             Store::Replicated if changed != channel.delivery => {
+                let leadership = self.context.raft.leadership().borrow().clone();
+                if !leadership.is_leader {
+                    return;
+                }
                 let precondition = unchanged(state, Key::Channel(channel.name.to_string()));
                 let record = Object::Channel(Box::new(NotificationChannel {
                     delivery: changed,
                     ..channel.clone()
                 }));
                 let write = Transaction::new(self.context.env.now(), vec![Op::put(record)]).requiring(precondition);
-                let outcome = self.context.raft.propose(write).await;
+                let outcome = self.context.raft.in_term(leadership.term).propose(write).await;
                 if !matches!(outcome, Ok(Outcome::Committed { .. })) {
                     tracing::debug!(channel = %channel.name, ?outcome, "failed to store the progress of notifications");
                 }

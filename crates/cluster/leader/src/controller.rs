@@ -287,6 +287,12 @@ impl Controller {
         self.pending.extend(ops);
     }
 
+    /// Returns the number of queued operations that no proposal has taken. Reports leave the queue in the order of their arrival.
+    #[must_use]
+    pub fn queued_ops(&self) -> usize {
+        self.pending.len()
+    }
+
     /// Returns whether the queue accepts further reports.
     #[must_use]
     pub fn accepts_reports(&self) -> bool {

@@ -153,6 +153,12 @@ pub enum ProposeError {
         /// The encoded size.
         bytes: usize,
     },
+    /// Definitely not applied: the term of [`crate::Replicated::in_term`] has ended.
+    #[error("this server is no longer the leader of term {term}")]
+    Deposed {
+        /// That term.
+        term: u64,
+    },
     /// Definitely not applied: this server has stopped.
     #[error("Raft has stopped on this server: {reason}")]
     Stopped {
@@ -353,6 +359,7 @@ impl From<ProposeError> for ApiError {
                 "check whether the change was applied before retrying",
             ),
             ProposeError::TooLarge { .. } => (ErrorCode::Invalid, "split it into smaller changes"),
+            ProposeError::Deposed { .. } => (ErrorCode::Unavailable, "try again, which reaches the new leader"),
             ProposeError::Stopped { .. } => (ErrorCode::Unavailable, RESTART),
         };
         Self::new(code, "cluster", error.to_string()).hint(hint)

@@ -6,7 +6,8 @@
 //! [`ProposeError::Unknown`] and there is no implicit retry.
 //! **Invariant:** [`Replicated::linearizable`] returns a state that includes every write acknowledged before the call,
 //! or an error.
-//! **Invariant:** a term has one leader, so `Precondition::Term` rejects every write of a deposed leader.
+//! **Invariant:** a term has one leader, so `Precondition::Term` rejects every write of a deposed leader. A handle from
+//! [`Replicated::in_term`] adds it to each of its proposals.
 //!
 //! A server's files under [`Options::dir`]: `FORMAT` (layout version), `CLUSTER_VERSION`, `ORIGIN`, `log/` (RocksDB: entries, vote,
 //! committed, purged) and `snapshots/` (the newest state as one checksummed file). [`Options::watermark`] records how far they

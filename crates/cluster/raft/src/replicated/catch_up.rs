@@ -72,7 +72,7 @@ async fn catch_up(inner: &Weak<Inner>) {
         let Some(inner) = inner.upgrade().filter(|inner| inner.stopped().is_none()) else {
             return;
         };
-        let server = Replicated { inner };
+        let server = Replicated { inner, term: None };
         let appends = || server.inner.appends_received.load(Ordering::Relaxed);
         let before = appends();
         let read = tokio::time::timeout(ROUND_TIMEOUT, server.linearizable()).await;

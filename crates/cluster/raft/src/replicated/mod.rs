@@ -56,6 +56,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub struct Replicated {
     pub(crate) inner: Arc<Inner>,
+    /// The only term in which this handle can commit; see [`Self::in_term`].
+    term: Option<u64>,
 }
 
 pub struct Inner {
@@ -164,7 +166,7 @@ impl Replicated {
         if is_recovering {
             inner.spawn(catch_up::run(Arc::downgrade(&inner), inner.recovery.is_precaution));
         }
-        Ok(Self { inner })
+        Ok(Self { inner, term: None })
     }
 
     /// Makes this server the only voter of a new cluster. Does nothing if it belongs to one already.

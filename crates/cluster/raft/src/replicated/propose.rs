@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use gantry_state::{Outcome, Transaction};
+use gantry_state::{Outcome, Precondition, PreconditionFailure, Transaction};
 use tokio::sync::oneshot;
 
 use crate::replicated::Inner;
@@ -46,12 +46,46 @@ impl LeaderRequest for Proposal {
 }
 
 impl Replicated {
+    /// Returns a handle whose proposals commit only in `term`, for what a server does as the leader of that term.
+    ///
+    /// Any other handle forwards a proposal to whichever server leads by then. A leader that has stalled would thereby have its
+    /// successor commit what it has decided from outdated reports.
+    #[must_use]
+    pub fn in_term(&self, term: u64) -> Self {
+        Self {
+            inner: self.inner.clone(),
+            term: Some(term),
+        }
+    }
+
+    /// Returns whether this handle can commit in `term`.
+    #[must_use]
+    pub fn can_commit_in(&self, term: u64) -> bool {
+        self.term.is_none_or(|own| own == term)
+    }
+
     /// Proposes a transaction through the current leader. When this returns an outcome, this server's
     /// [`Replicated::state`] includes its effects, unless this server is still lagging at the deadline.
     ///
     /// # Errors
-    /// See [`ProposeError`]; each variant states whether the transaction may have been applied.
-    pub async fn propose(&self, transaction: Transaction) -> Result<Outcome, ProposeError> {
+    /// See [`ProposeError`]; each variant states whether the transaction may have been applied. A transaction that requires its term
+    /// itself is rejected like any other, instead of failing with [`ProposeError::Deposed`].
+    pub async fn propose(&self, mut transaction: Transaction) -> Result<Outcome, ProposeError> {
+        let lacks_term = |term: &u64| !transaction.require.contains(&Precondition::Term(*term));
+        let Some(term) = self.term.filter(lacks_term) else {
+            return self.propose_to_leader(transaction).await;
+        };
+        // It comes first, because callers retry after any other failed precondition.
+        transaction.require.insert(0, Precondition::Term(term));
+        match self.propose_to_leader(transaction).await? {
+            Outcome::Rejected(PreconditionFailure::Term { expected, .. }) if expected == term => {
+                Err(ProposeError::Deposed { term })
+            }
+            outcome => Ok(outcome),
+        }
+    }
+
+    async fn propose_to_leader(&self, transaction: Transaction) -> Result<Outcome, ProposeError> {
         let proposal = encoded(transaction)?;
         let timeout = Duration::from_millis(self.inner.options.deadline_ms);
         let deadline = Deadline::after(timeout);

@@ -62,9 +62,10 @@ use gantry_rpc::task::{self, JoinSetExt};
 use gantry_rpc::{Channels, Credentials, PodListener, ServeOptions, ServerPool, WithLimits};
 use gantry_upgrade::Upgrader;
 use tokio::net::TcpListener;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::data_dir::Disk;
 use crate::drivers::Drivers;
@@ -97,7 +98,7 @@ use crate::node::report::NodeDynamicInfo;
 use crate::node::scans;
 use crate::replica::supervisor::{self, Ack, Supervisor};
 use crate::session::identity::{self, Member};
-use crate::session::membership::{self, Rejected};
+use crate::session::membership;
 use crate::session::{NodeInfo, Session};
 pub use config::{AGENT_PORT, AgentConfig, EvictionConfig, Join};
 pub use gantry_datapath::{run_dns_broker, run_dns_process, run_tunnel_daemon};
@@ -408,15 +409,14 @@ impl Agent {
         self.spawn_membership(&mut tasks, &session);
         self.spawn_monitors(&mut tasks);
         self.spawn_services(&mut tasks, listener, &session);
-        let (rejected, mut rejection) = oneshot::channel::<Rejected>();
-        tasks.spawn(async move {
-            if let Some(rejection) = session.run().await {
-                tracing::error!(error = %rejection.error, "node rejected by the cluster; stopping its replicas");
-                drop(rejected.send(rejection));
-            }
-        });
+        // The session outlives the other tasks, so that the time that they take to stop does not count against the lease.
+        let stopped = CancellationToken::new();
+        let session = AbortOnDropHandle::new(task::spawn(session.run(stopped.clone())));
         let outcome = tasks.join().await;
-        if let Ok(rejection) = rejection.try_recv() {
+        stopped.cancel();
+        let rejection = session.await.map_err(|_| ApiError::internal("agent", "the session crashed"))?;
+        if let Some(rejection) = rejection {
+            tracing::error!(error = %rejection.error, "node rejected by the cluster; stopping its replicas");
             membership::stop_replicas(shared.drivers.runtime.as_ref(), &shared.disk).await;
             return Err(membership::reject(&shared.disk, id, rejection));
         }

@@ -122,8 +122,6 @@ pub const LISTEN_POLL_INTERVAL: DurationMs = DurationMs(20);
 pub const LISTEN_POLL_INTERVAL_SLOW: DurationMs = DurationMs(2_000);
 /// Delay before a worker re-reads the container state after a crashed operation.
 pub const WORKER_RECOVERY_WAIT: DurationMs = DurationMs(1_000);
-/// How long starts in progress may take to finish during agent shutdown.
-pub const SHUTDOWN_GRACE: DurationMs = DurationMs(5_000);
 /// Time to wait for the output of a command that has exited. A background process may keep its pipes open.
 pub const EXEC_OUTPUT_WAIT: DurationMs = DurationMs(500);
 /// Time after which a command or request of a lifecycle hook fails.

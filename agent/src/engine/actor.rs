@@ -25,7 +25,7 @@ use super::record::{Addresses, Record};
 use crate::container::attach::AttachRequest;
 use crate::drivers::ReadyImage;
 use crate::host::blocking;
-use crate::limits::{RECORD_SAVE_RETRY, SHUTDOWN_GRACE};
+use crate::limits::RECORD_SAVE_RETRY;
 use crate::node::shutdown::{Participant, Step};
 
 /// Work that surrounds the runs of a container.
@@ -606,7 +606,7 @@ impl Actor {
     async fn finish(mut self) {
         let is_busy = self.task.is_some() || self.stage() == Stage::Starting;
         if is_busy || self.saves.in_flight {
-            let timeout = SHUTDOWN_GRACE.to_std();
+            let timeout = gantry_rpc::timeouts::STARTS_GRACE.to_std();
             while let Ok(Some(outcome)) = tokio::time::timeout(timeout, self.tasks.join_next()).await {
                 if let Ok(Outcome::Started(Ok(started))) = outcome {
                     let event = self.record_launch(*started);

@@ -28,6 +28,7 @@ use gantry_model::phase::{Desired, OomCause};
 use gantry_model::spec::{ContainerSpec, Resources, RestartCondition};
 use gantry_model::{ApiError, DurationMs, ReplicaId, Timestamp};
 use gantry_rpc::task::JoinSetExt;
+use gantry_rpc::timeouts::STARTS_GRACE;
 use gantry_telemetry::SPAN_TARGET;
 use tokio::sync::{Mutex, broadcast, watch};
 use tokio::task::{AbortHandle, JoinError, JoinSet};
@@ -43,7 +44,6 @@ use crate::container::probe;
 use crate::container::process::{self, Process};
 use crate::data_dir::{ImageMetadata, Record};
 use crate::drivers::{LaunchSpec, volumes};
-use crate::limits::SHUTDOWN_GRACE;
 use crate::node::context::Shared;
 use crate::node::health;
 use crate::node::one_off::Handover;
@@ -765,7 +765,7 @@ impl Worker {
     /// Waits for the starts in progress so that they are not interrupted midway. The next agent adopts the result.
     async fn finish_starts(&mut self) {
         let finished = async { while self.starts.join_next().await.is_some() {} };
-        let _ = tokio::time::timeout(SHUTDOWN_GRACE.to_std(), finished).await;
+        let _ = tokio::time::timeout(STARTS_GRACE.to_std(), finished).await;
     }
 }
 

@@ -8,6 +8,7 @@ mod announcements;
 pub(crate) mod identity;
 pub(crate) mod membership;
 mod recovery;
+mod stopping;
 mod stream;
 mod verification;
 
@@ -20,9 +21,10 @@ use gantry_model::ErrorCode;
 use gantry_model::object::{NodeCondition, NodeFacts};
 use gantry_proto::api;
 use gantry_proto::internal::Hello;
-use gantry_rpc::session::SessionDialer;
+use gantry_rpc::session::{SessionDialer, SessionLink};
 use gantry_rpc::status::Rejection;
 use gantry_rpc::task;
+use gantry_rpc::timeouts::AGENT_STOP_MAX;
 use gantry_rpc::{Remote, ServerPool, reverse_tunnel, status};
 use gantry_runtime::since_boot_ms;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
@@ -140,23 +142,37 @@ impl Session {
         self.rejected.take()
     }
 
-    /// Opens one session after another until shutdown or a rejection, which it returns.
-    pub(crate) async fn run(mut self) -> Option<Rejected> {
-        self.connect_loop().await;
+    /// Opens one session after another until shutdown or a rejection, which it returns. Either stops the agent, whose lease is then
+    /// renewed until `stopped` reports that its other tasks have ended.
+    pub(crate) async fn run(mut self, stopped: CancellationToken) -> Option<Rejected> {
+        let stops_agent = self.shutdown.clone().drop_guard();
+        let link = self.connect_loop().await;
+        drop(stops_agent);
+        if let Some(mut link) = link {
+            let renewing = stopped.run_until_cancelled(stopping::keep_lease(&self.shared, &mut link));
+            match tokio::time::timeout(AGENT_STOP_MAX.to_std(), renewing).await {
+                Ok(None) => {}
+                Ok(Some(loss)) => tracing::info!(error = %loss.error, "session lost while stopping"),
+                Err(_) => tracing::warn!("the agent has not stopped within {AGENT_STOP_MAX}; its lease will expire"),
+            }
+        }
         self.rejected
     }
 
-    async fn connect_loop(&mut self) {
+    /// Returns the session that is still open at the end, if any.
+    async fn connect_loop(&mut self) -> Option<SessionLink> {
         let shutdown = self.shutdown.clone();
         let mut dialer = SessionDialer::new(self.servers.clone());
-        let connecting = async { while self.step(&mut dialer).await.is_continue() {} };
+        let mut open = None;
+        let connecting = async { while self.step(&mut dialer, &mut open).await.is_continue() {} };
         shutdown.run_until_cancelled(connecting).await;
+        open
     }
 
     /// Tries the next server, or waits if all have been tried.
-    async fn step(&mut self, dialer: &mut SessionDialer) -> ControlFlow<()> {
+    async fn step(&mut self, dialer: &mut SessionDialer, open: &mut Option<SessionLink>) -> ControlFlow<()> {
         if let Some(address) = dialer.next_server() {
-            return self.attempt(dialer, &address).await;
+            return self.attempt(dialer, &address, open).await;
         }
         if dialer.failed_rounds() == 0 {
             tracing::warn!(servers = ?self.servers.addresses(), "no server accepted the session; retrying");
@@ -172,8 +188,13 @@ impl Session {
         ControlFlow::Continue(())
     }
 
-    /// Opens a session and runs it until it ends.
-    async fn attempt(&mut self, dialer: &mut SessionDialer, address: &str) -> ControlFlow<()> {
+    /// Opens a session and runs it until it ends. It is kept in `open` meanwhile, so that it outlives a cancellation.
+    async fn attempt(
+        &mut self,
+        dialer: &mut SessionDialer,
+        address: &str,
+        open: &mut Option<SessionLink>,
+    ) -> ControlFlow<()> {
         let digest = self.digest().await?;
         let mut dynamic_info = self.shared.dynamic_info.subscribe();
         let revocations_seen = self.servers.revocations().revision();
@@ -182,7 +203,7 @@ impl Session {
             .hello(&dynamic_info.borrow_and_update(), revocations_seen);
         let hello_ms = since_boot_ms();
         let known_servers = self.servers.addresses();
-        let mut link = match dialer.open(address, Hello { digest, ..hello }).await {
+        let link = match dialer.open(address, Hello { digest, ..hello }).await {
             Ok(link) => link,
             Err(status) => return self.refused(address, &status),
         };
@@ -202,10 +223,15 @@ impl Session {
             "session opened"
         );
         task::spawn(publish_server(Arc::clone(&self.shared), address.to_string()));
-        let mut stream = SessionStream::new(self, &mut link, dynamic_info);
+        let mut stream = SessionStream::new(self, open.insert(link), dynamic_info);
         self.shared.has_session.store(true, Ordering::Relaxed);
         let loss = stream.run(hello_ms).await;
         self.shared.has_session.store(false, Ordering::Relaxed);
+        drop(stream);
+        let Some(loss) = loss else {
+            return ControlFlow::Break(());
+        };
+        let link = open.take().expect("it was inserted above");
         // The leader ends the session of a node that has shut down, and with it the agent.
         let has_shut_down = self
             .shared
@@ -213,10 +239,9 @@ impl Session {
             .borrow()
             .conditions
             .contains(&NodeCondition::ShutDown);
-        let Some(loss) = loss.filter(|_| !has_shut_down) else {
+        if has_shut_down {
             return ControlFlow::Break(());
-        };
-        drop(stream);
+        }
         tracing::info!(error = %loss.error, address, "session lost; replicas keep running");
         dialer.close(link, loss.reason).await;
         ControlFlow::Continue(())

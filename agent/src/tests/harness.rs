@@ -119,6 +119,7 @@ impl Fixture {
             incoming,
             acks: to_session,
             shutdown,
+            stopped: CancellationToken::new(),
             tasks: vec![core, datapath],
             epoch: 0,
             number: 0,
@@ -148,8 +149,9 @@ impl Fixture {
             inventory: to_session,
         };
         let session = Session::new(shared, servers, node_info, channels, agent.shutdown.clone());
+        let stopped = agent.stopped.clone();
         agent.tasks.push(tokio::spawn(async move {
-            session.await.run().await;
+            session.await.run(stopped).await;
             drop(inventory);
         }));
         agent
@@ -162,6 +164,7 @@ pub(super) struct Agent {
     incoming: mpsc::Sender<Incoming>,
     pub(super) acks: watch::Receiver<Ack>,
     shutdown: CancellationToken,
+    stopped: CancellationToken,
     tasks: Vec<JoinHandle<()>>,
     epoch: u64,
     pub(super) number: u64,
@@ -252,9 +255,15 @@ impl Agent {
         update.unwrap_or_default()
     }
 
+    /// Begins to stop the agent, as if a task took until [`Self::stop`] to end.
+    pub(super) fn begin_stop(&self) {
+        self.shutdown.cancel();
+    }
+
     /// Stops the agent as a service manager would, and waits until it releases the disk.
     pub(super) async fn stop(self) {
         self.shutdown.cancel();
+        self.stopped.cancel();
         for task in self.tasks {
             task.await.expect("no task crashes");
         }

@@ -83,6 +83,29 @@ async fn exclusive_replica_runs_while_heartbeats_are_acknowledged() {
     agent.stop().await;
 }
 
+#[tokio::test]
+async fn an_agent_that_takes_longer_than_its_lease_to_stop_leaves_it_to_the_next() {
+    let cluster = Cluster::new();
+    let server = cluster.server().await;
+    server.state().first = vec![Assignment::Node(node()), Assignment::Replica(exclusive(1))];
+    let fixture = Fixture::new();
+    let agent = fixture.start_in(&cluster, vec![server.address.to_string()]);
+    agent.until_phase(1, Phase::Running).await;
+    agent.begin_stop();
+    let since = since_boot_ms();
+    until("the last lease from before the stop has expired", || {
+        since_boot_ms() > since + LEASE_MS
+    })
+    .await;
+    agent.stop().await;
+
+    let agent = fixture.start_in(&cluster, vec![server.address.to_string()]);
+    assert!(agent.shared.lease.is_held());
+    until("the next agent has adopted the replica", || agent.observed(1).ready).await;
+    assert_eq!(fixture.machine.state().launches, 1);
+    agent.stop().await;
+}
+
 /// Returns a service with one endpoint.
 fn service() -> Assignment {
     let service = serde_json::json!({

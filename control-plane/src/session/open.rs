@@ -11,6 +11,7 @@ use gantry_proto::decode_frame;
 use gantry_proto::internal::{Hello, agent_message};
 use gantry_raft::Leader;
 use gantry_rpc::status::{Rejection, from_error, lost_identity, not_leader, revoked};
+use gantry_rpc::timeouts;
 use hyper::Response;
 use tonic::Status;
 use tonic::body::Body;
@@ -23,10 +24,6 @@ use super::udp_heartbeat::UdpHeartbeats;
 use super::{origin, registration, report};
 use crate::context::Context;
 use crate::context::term::{ReportKind, ReportLimiter, TermHandle, Turn};
-
-/// Maximum time that an agent's request waits for an election. Elections usually take one or two seconds, and agents time out after
-/// five.
-const ELECTION_MAX: DurationMs = DurationMs(3_000);
 
 /// What a server needs to open sessions.
 pub(super) struct SessionOpener {
@@ -95,13 +92,12 @@ impl SessionOpener {
         Ok(response(with_keepalives(messages, self.context.env.clone())))
     }
 
-    /// Waits for a usable leader, which finds it sooner than retries by the agent would. This server may be the one that is cut off,
-    /// so it leaves the agent half of its lease to try another.
+    /// Waits for a usable leader, which finds it sooner than retries by the agent would.
     async fn find_leader(&self, origin: Origin, hello: &Bytes) -> Result<Destination, Status> {
         let context = &self.context;
         let mut started = context.term_started.subscribe();
         let mut leadership = context.raft.leadership();
-        let deadline = context.env.monotonic() + DurationMs(context.timing().lease.0 / 2).min(ELECTION_MAX);
+        let deadline = context.env.monotonic() + timeouts::leader_wait(context.timing().lease);
         loop {
             if let Some(term) = context.term.load_full() {
                 return Ok(Destination::Local(term));

@@ -9,16 +9,14 @@ use gantry_leader::{NodeInfo, admission, record_once};
 use gantry_model::event::EventKind;
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::system_ports::host_of;
-use gantry_model::{ApiError, DurationMs, ObjectRef};
+use gantry_model::{ApiError, ObjectRef};
 use gantry_rpc::status::Rejection;
+use gantry_rpc::timeouts::SESSION_OPEN_WAIT;
 use gantry_state::{NewEvent, State, Transaction};
 use tonic::Status;
 
 use crate::context::term::TermHandle;
 use crate::context::{Context, Timing};
-
-/// Maximum time that a request waits for a decision. Agents time out after 5 s.
-const WAIT_MAX: DurationMs = DurationMs::secs(3);
 
 /// How often a waiting request is re-evaluated.
 const POLL: Duration = Duration::from_millis(50);
@@ -30,7 +28,7 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// Returns [`Rejection::Duplicate`] if another machine does, and [`Rejection::Contested`] if that is still undecided
-/// after [`WAIT_MAX`] or an admin must decide.
+/// after [`SESSION_OPEN_WAIT`] or an admin must decide.
 pub(super) async fn check_unique(
     context: &Context,
     term: &TermHandle,
@@ -59,7 +57,7 @@ pub(super) async fn check_unique(
                 return Err(require_confirmation(context, known, request).await);
             }
             Decision::Admit => return Ok(()),
-            Decision::Wait if seen.now < requested_at + WAIT_MAX => {
+            Decision::Wait if seen.now < requested_at + SESSION_OPEN_WAIT => {
                 tokio::time::sleep(POLL).await;
                 continue;
             }

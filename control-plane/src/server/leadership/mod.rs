@@ -21,9 +21,6 @@ use crate::leader_tasks::{CONTROLLER, WarmCache, fan_out_changes, lead};
 use crate::recovery;
 use crate::runner::Runner;
 
-/// Maximum time that sessions survive without a quorum. Another leader has usually been elected by then.
-const GRACE_MAX: DurationMs = DurationMs::secs(2);
-
 /// A term in which this server is the leader.
 struct LeaderTerm {
     handle: Arc<TermHandle>,
@@ -49,12 +46,6 @@ fn leadership_status(now: &Leadership, term: u64) -> LeadershipStatus {
         (true, false, None) => LeadershipStatus::QuorumLost,
         (true, false, Some(_)) | (false, _, _) => LeadershipStatus::Deposed,
     }
-}
-
-/// Returns how long sessions wait for a quorum. The next leader grants every node a full lease from the start of its
-/// term, so a node whose session closes half a lease late still reconnects in time.
-fn grace(lease: DurationMs) -> DurationMs {
-    DurationMs(lease.0 / 2).min(GRACE_MAX)
 }
 
 /// The remaining lifetime of the term.
@@ -102,7 +93,7 @@ pub async fn follow(context: Arc<Context>, stop: CancellationToken) {
     loop {
         let now = leadership.borrow_and_update().clone();
         let monotonic = context.env.monotonic();
-        let grace = grace(context.timing().lease);
+        let grace = gantry_rpc::timeouts::quorum_grace(context.timing().lease);
         let lifetime = leading.as_mut().map(|leading| leading.lifetime(&now, monotonic, grace));
         if lifetime.is_none_or(|lifetime| lifetime == TermLifetime::Expired) {
             stop_term(&context, leading.take()).await;
@@ -221,9 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn quorum_grace_period_is_bounded_by_node_lease() {
-        assert_eq!(grace(DurationMs(200)), DurationMs(100));
-        assert_eq!(grace(DurationMs::secs(60)), GRACE_MAX);
+    fn quorum_grace_period_counts_from_the_loss() {
         let since = DurationMs(1_000);
         assert_eq!(
             remaining(since, DurationMs(1_000), DurationMs(50)),

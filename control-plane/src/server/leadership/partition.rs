@@ -25,7 +25,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::{GRACE_MAX, follow, grace};
+use super::follow;
 use crate::access::{Audit, HttpCall, Layer, Refusal, Requirement};
 use crate::context::{Components, Context};
 
@@ -239,7 +239,7 @@ pub(super) async fn cluster(net: &Arc<Net>, size: u64) -> Vec<Server> {
 /// nodes.
 #[tokio::test(flavor = "multi_thread")]
 async fn partitioned_leader_steps_down_before_successor_marks_node_down() {
-    assert!(grace(LEASE) <= GRACE_MAX && 2 * GRACE_MAX.0 < LEASE.0);
+    assert!(2 * gantry_rpc::timeouts::quorum_grace(LEASE).0 < LEASE.0);
     let net = Arc::<Net>::default();
     let servers = cluster(&net, 3).await;
     let leading = |server: &Server| server.context.term.load_full();

@@ -36,6 +36,7 @@ pub mod status;
 #[cfg(target_os = "linux")]
 pub mod systemd;
 pub mod task;
+pub mod timeouts;
 mod tls;
 mod tunnel_client;
 pub mod turns;

@@ -82,9 +82,6 @@ pub(crate) const REPLACED_GRACE: Duration = Duration::from_secs(60);
 /// them.
 pub(crate) const CLOSING_GRACE: Duration = Duration::from_secs(30);
 
-/// On shutdown, calls may finish for this long.
-pub(crate) const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
-
 /// Timeout for each of the client's two handshake flights. Gantry's own clients give up after the same time.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = CONNECT_TIMEOUT;
 

@@ -5,7 +5,6 @@
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::response::Response;
@@ -25,9 +24,6 @@ use crate::Revocations;
 use crate::limiter::{Account, Class, Connection, Limiter, Share};
 use crate::limits::{STREAM_WINDOW_BYTES, STREAMS_MAX};
 use crate::server::{ACCEPT_BACKOFF, call, until_retired};
-
-/// How long calls in progress may take to finish at shutdown.
-const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
 /// The extension that marks a request from the Unix socket. Such a request has no [`crate::Caller`].
 #[derive(Debug, Clone, Copy)]
@@ -73,7 +69,7 @@ pub async fn serve_local(listener: UnixListener, access: LocalAccess, routes: Ro
     connections.close();
     tokio::select! {
         () = connections.wait() => {}
-        () = crate::systemd::wait_for_calls(SHUTDOWN_GRACE) => abort.cancel(),
+        () = crate::systemd::wait_for_calls() => abort.cancel(),
     }
 }
 

@@ -46,8 +46,8 @@ use crate::limits::{
     CLOSING_GRACE, CONNECTION_AGE_MAX, CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, HANDSHAKE_PERMIT_MAX,
     HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, HEADER_TIMEOUT, KEEPALIVE_TIMEOUT, PENDING_HANDSHAKES_BASE,
     PENDING_HANDSHAKES_MAX, RELAY_CONNECTION_WINDOW_BYTES, RELAY_STREAM_WINDOW_BYTES, REPLACED_GRACE, REVOKED_AGE_MAX,
-    REVOKED_GRACE, SERVER_KEEPALIVE_INTERVAL, SHUTDOWN_GRACE, SMALL_BUFFER_BYTES, SMALL_STREAMS_MAX,
-    SMALL_TLS_BUFFER_BYTES, STREAM_WINDOW_BYTES, STREAMS_MAX, WINDOWS_PER_CONNECTION,
+    REVOKED_GRACE, SERVER_KEEPALIVE_INTERVAL, SMALL_BUFFER_BYTES, SMALL_STREAMS_MAX, SMALL_TLS_BUFFER_BYTES,
+    STREAM_WINDOW_BYTES, STREAMS_MAX, WINDOWS_PER_CONNECTION,
 };
 use crate::liveness::{enable_keepalive, enable_slow_keepalive};
 use crate::paced::PacedStream;
@@ -202,7 +202,7 @@ pub(crate) fn call(router: &axum::Router, request: Request<Body>) -> BoxFuture<'
         .boxed()
 }
 
-/// Serves the routes until shutdown, then gives running calls a few seconds to finish.
+/// Serves the routes until shutdown, then gives running calls a short time to finish.
 ///
 /// Each request carries a [`Caller`] in its extensions. Endless streams should end themselves at shutdown; otherwise
 /// they are aborted.
@@ -259,7 +259,7 @@ pub async fn serve_with_options(
     connections.close();
     tokio::select! {
         () = connections.wait() => {}
-        () = crate::systemd::wait_for_calls(SHUTDOWN_GRACE) => {
+        () = crate::systemd::wait_for_calls() => {
             tracing::debug!(connections = connections.len(), "aborting connections");
             shared.abort.cancel();
             connections.wait().await;

@@ -11,6 +11,8 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
+use crate::timeouts::CALLS_GRACE;
+
 /// Notifications per watchdog timeout, so that a late one does no harm.
 const NOTIFICATIONS_PER_TIMEOUT: u32 = 4;
 
@@ -50,14 +52,17 @@ pub async fn is_system_stopping() -> io::Result<bool> {
     }
 }
 
-/// Sleeps while a stopping listener lets its calls finish: for `grace`, or only briefly if the machine is shutting down. A single idle
+/// Sleeps while a stopping listener lets its calls finish: for [`CALLS_GRACE`], or only briefly if the machine is shutting down. A single idle
 /// stream, or a peer that cannot be reached, would otherwise delay the shutdown by all of it.
-pub(crate) async fn wait_for_calls(grace: Duration) {
-    tokio::time::sleep(CALLS_GRACE_AT_POWEROFF).await;
-    let rest = tokio::time::sleep(grace.saturating_sub(CALLS_GRACE_AT_POWEROFF));
-    if !matches!(is_system_stopping().await, Ok(true)) {
-        rest.await;
-    }
+pub(crate) async fn wait_for_calls() {
+    let until_poweroff = async {
+        tokio::time::sleep(CALLS_GRACE_AT_POWEROFF).await;
+        if !matches!(is_system_stopping().await, Ok(true)) {
+            std::future::pending::<()>().await;
+        }
+    };
+    // The timeout also covers a `systemctl` that is slow to respond.
+    let _ = tokio::time::timeout(CALLS_GRACE.to_std(), until_poweroff).await;
 }
 
 /// Asks systemd to allow at least `time` from now for the stop in progress, whatever the unit's `TimeoutStopSec` is.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use gantry_env::{WriteOptions, write_atomic};
 use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, Digest, DurationMs};
+use gantry_rpc::timeouts::{TRIAL_ABORT, TRIAL_STOP};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, set_parent_process_death_signal, waitpid};
 use serde::{Deserialize, Serialize};
 use tokio::process::Child;
@@ -28,10 +29,6 @@ pub(crate) const TRIAL_VARIABLE: &str = "GANTRY_UPGRADE_TRIAL";
 
 /// The interval at which the guard looks for that file.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a daemon that passed its trial may take to stop.
-const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same for any other.
-const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a binary reports about itself.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -146,7 +143,7 @@ fn guard(plan: &Plan) -> io::Result<()> {
         // The daemon keeps running meanwhile, because a slow disk could outlast a node's lease.
         let program = tokio::task::spawn_blocking(move || conclude(&plan, verdict)).await;
         if let Some(mut child) = child {
-            terminate(&mut child, STOP_TIMEOUT).await;
+            terminate(&mut child, TRIAL_STOP).await;
         }
         program.map_err(io::Error::other)
     };
@@ -209,17 +206,17 @@ async fn trial(plan: &Plan, stop: &CancellationToken) -> Result<Child, UpgradeEr
         () = stop.cancelled() => Err(UpgradeError::Stopped),
     };
     if verdict.is_err() {
-        terminate(&mut child, ABORT_TIMEOUT).await;
+        terminate(&mut child, TRIAL_ABORT).await;
     }
     verdict.map(|()| child)
 }
 
-async fn terminate(child: &mut Child, timeout: Duration) {
+async fn terminate(child: &mut Child, timeout: DurationMs) {
     // A child that has exited has no ID.
     if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
         let _ = kill_process(pid, Signal::TERM);
     }
-    if tokio::time::timeout(timeout, child.wait()).await.is_err() {
+    if tokio::time::timeout(timeout.to_std(), child.wait()).await.is_err() {
         let _ = child.kill().await;
     }
 }

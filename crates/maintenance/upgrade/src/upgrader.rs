@@ -13,6 +13,7 @@ use gantry_env::{WriteOptions, write_atomic};
 use gantry_model::version::ClusterVersion;
 use gantry_model::{ApiError, Digest, DurationMs};
 use gantry_proto::api::{StartUpgradeRequest, UpgradeOptions, UpgradeStatus, UpgradeStatusRequest};
+use gantry_rpc::timeouts::{TRIAL_MIN, TRIAL_READY};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
@@ -27,9 +28,9 @@ use crate::signature::{Rejection, ReleaseKeys, SignedRelease};
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How much is read from each output of a step.
 const OUTPUT_BYTES_MAX: u64 = 64 * 1024;
-/// A daemon passes its trial after this many successful checks in a row, which take two seconds.
-const READY_CHECKS: u32 = 20;
-const READY_INTERVAL: Duration = Duration::from_millis(100);
+/// A daemon passes its trial after this many successful checks in a row.
+const READY_CHECKS: u64 = 20;
+const READY_INTERVAL: Duration = Duration::from_millis(TRIAL_READY.0 / READY_CHECKS);
 
 /// The upgrade for which this process stops. It is global because it replaces the whole process.
 static PENDING: OnceLock<Plan> = OnceLock::new();
@@ -191,8 +192,8 @@ impl Upgrader {
         let signed = Arc::new(self.check_signature(&options.signature)?);
         let digest = options.digest.parse::<Digest>();
         let digest = digest.map_err(|_| self.invalid(format!("invalid digest '{}'", options.digest)))?;
-        if !(5_000..=3_600_000).contains(&options.timeout_ms) {
-            return Err(self.invalid("invalid upgrade timeout: expected 5s to 1h"));
+        if !(TRIAL_MIN.0..=3_600_000).contains(&options.timeout_ms) {
+            return Err(self.invalid(format!("invalid upgrade timeout: expected {TRIAL_MIN} to 1h")));
         }
         let lock = Arc::clone(&self.staging)
             .try_lock_owned()

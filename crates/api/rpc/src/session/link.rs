@@ -1,7 +1,5 @@
 //! The streams of one open session, its heartbeats, and the detection of a server that no longer responds.
 
-use std::time::Duration;
-
 use gantry_env::{Env, System};
 use gantry_model::{ApiError, DurationMs};
 use gantry_proto::Reassembler;
@@ -13,19 +11,13 @@ use tonic::{Status, Streaming};
 
 use super::spare::Spare;
 use crate::udp_heartbeat::UdpHeartbeat;
-use crate::{Remote, ServerPool, WithLimits, status};
+use crate::{Remote, ServerPool, WithLimits, status, timeouts};
 
 /// Capacity of the queue of messages to the leader. A full queue means that the leader is not reading, and ends the session.
 const OUTGOING_MAX: usize = 64;
 
-/// Timeout for opening a session, including the welcome message.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Minimum heartbeat interval, whatever the leader requests.
 const HEARTBEAT_MIN: DurationMs = DurationMs(50);
-
-/// A server that is still the leader responds to a heartbeat within this time, even when busy.
-const PROBE_TIMEOUT: DurationMs = DurationMs(2_000);
 
 /// Why an open session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,7 +92,7 @@ impl SessionLink {
                 Some(_) | None => Err(Status::unavailable("the session closed before the welcome message")),
             }
         };
-        let opened = tokio::time::timeout(OPEN_TIMEOUT, opening).await;
+        let opened = tokio::time::timeout(timeouts::SESSION_OPEN.to_std(), opening).await;
         let (incoming, welcome) =
             opened.unwrap_or_else(|_| Err(Status::unavailable("timed out waiting for the welcome message")))?;
         let leader = if welcome.is_relayed {
@@ -208,9 +200,9 @@ impl SessionLink {
             false => lease,
         };
         let timeout = match self.probe {
-            Probe::Requested => Some(PROBE_TIMEOUT),
+            Probe::Requested => Some(timeouts::LEADER_PROBE),
             Probe::Answered(at) if self.welcome.is_relayed && now >= at + interval => {
-                Some(DurationMs(lease.0 / 3).min(PROBE_TIMEOUT))
+                Some(timeouts::relay_probe(lease))
             }
             Probe::Answered(_) | Probe::Sent(_) => None,
         };

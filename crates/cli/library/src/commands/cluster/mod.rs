@@ -296,11 +296,11 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
     let client = Client::open(global).await?;
     let reply = client.cluster().with(idempotency).update_cluster(&request).await?;
     let config = ClusterConfig::from_proto(reply).map_err(ApiError::from)?;
-    let is_timing_set = args.lease.or(args.election_timeout).is_some();
-    let safe_lease = DurationMs(config.election_timeout().0 * 3);
+    let is_timing_set = args.heartbeat.or(args.lease).or(args.election_timeout).is_some();
+    let safe_lease = gantry_rpc::timeouts::shortest_safe_lease(&config);
     if is_timing_set && config.lease < safe_lease {
         output::note(&format!(
-            "warning: exclusive replicas may stop whenever the leader fails; raise --lease to at least {safe_lease}"
+            "warning: exclusive replicas may stop whenever the leader fails or their agent restarts; raise --lease to at least {safe_lease}"
         ));
     }
     let lines = config.changeable().map(|(name, value)| format!("{name:<17}{value}\n"));

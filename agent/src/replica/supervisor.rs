@@ -9,6 +9,9 @@
 //! After a reboot the node knows services only from disk. Some of their replicas may have stopped since, and the
 //! servers assume that this node no longer routes to them. The saved endpoints are therefore withheld until a leader
 //! sends a set, or until enough time has passed that no leader relies on that assumption.
+//!
+//! The disk may also have been rolled back, to a time before a job completed. A job serves no client, so after a reboot its worker
+//! waits for a leader's set, however long that takes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -107,6 +110,8 @@ pub(crate) struct Supervisor {
     /// Standalone containers included in the desired network.
     attached: BTreeMap<(ReplicaId, String), AttachedContainer>,
     workers: BTreeMap<ReplicaId, watch::Sender<Option<Command>>>,
+    /// The jobs from before a reboot whose workers have not been started.
+    waiting_jobs: BTreeMap<ReplicaId, WaitingJob>,
     /// Maps each auxiliary container to its replica.
     auxiliaries: BTreeMap<ReplicaId, ReplicaId>,
     tasks: JoinSet<WorkerExit>,
@@ -114,6 +119,12 @@ pub(crate) struct Supervisor {
     save_at: Option<Timestamp>,
     /// Delay between a change and saving the set.
     save_delay: DurationMs,
+}
+
+/// What the worker of a job will start from. Its inbox keeps the latest command.
+struct WaitingJob {
+    record: Record,
+    inbox: watch::Receiver<Option<Command>>,
 }
 
 /// The result of a background task.
@@ -180,6 +191,7 @@ impl Supervisor {
             dynamic_info,
             attached: BTreeMap::new(),
             workers: BTreeMap::new(),
+            waiting_jobs: BTreeMap::new(),
             auxiliaries: BTreeMap::new(),
             tasks: JoinSet::new(),
             background: JoinSet::new(),
@@ -237,7 +249,14 @@ impl Supervisor {
                 self.epoch = epoch;
                 self.is_recovered = is_recovered;
             }
-            Wake::Incoming(Incoming::Stop(ids)) => ids.into_iter().for_each(|id| self.send(id, Command::Fence)),
+            Wake::Incoming(Incoming::Stop(ids)) => {
+                for id in ids {
+                    self.send(id, Command::Fence);
+                    if let Some(job) = self.waiting_jobs.remove(&id) {
+                        self.resume_job(job);
+                    }
+                }
+            }
             Wake::Task(TaskResult::VolumesRetained(id)) => {
                 if self.orphans.contains(&id) {
                     self.send(id, Command::Unassigned);
@@ -328,6 +347,9 @@ impl Supervisor {
         }
         if delta.complete {
             self.remove_unassigned();
+            for job in std::mem::take(&mut self.waiting_jobs).into_values() {
+                self.resume_job(job);
+            }
         }
         for id in delta.replicas_removed {
             self.remove_worker(id);
@@ -438,8 +460,23 @@ impl Supervisor {
     }
 
     fn recover(&mut self, record: Record) {
-        let inbox = self.register(&record.item);
+        let item = &record.item;
+        let inbox = self.register(item);
+        // A replica that needs a lease has none, and is stopped.
+        let may_run = item.desired < Desired::Stop && !item.spec.is_leased();
+        let has_ended = record.machine.observed().phase.is_terminal();
+        if self.shared.lease.is_first() && item.spec.mode.is_job() && may_run && !has_ended {
+            tracing::info!(replica = %item.name(), "job waits for a server to confirm that it has not ended");
+            self.waiting_jobs.insert(item.id, WaitingJob { record, inbox });
+            return;
+        }
         let worker = Worker::recover(Arc::clone(&self.shared), record, inbox, self.shutdown.clone());
+        self.tasks.spawn_boxed(worker.run());
+    }
+
+    fn resume_job(&mut self, job: WaitingJob) {
+        let mut worker = Worker::recover(Arc::clone(&self.shared), job.record, job.inbox, self.shutdown.clone());
+        worker.apply_pending_command();
         self.tasks.spawn_boxed(worker.run());
     }
 

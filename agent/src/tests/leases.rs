@@ -1,13 +1,14 @@
 //! Lease expiry, and behaviour after a reboot.
 
 use gantry_model::assignment::{Assignment, FrontendAssignment};
-use gantry_model::phase::Phase;
+use gantry_model::phase::{Desired, Phase};
+use gantry_model::spec::Mode;
 use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId};
 use gantry_runtime::since_boot_ms;
 
 use super::harness::{Fixture, item};
 use crate::testing::server::{Cluster, LEASE_MS};
-use crate::testing::{exclusive, node, until};
+use crate::testing::{exclusive, node, replica, until};
 
 #[tokio::test]
 async fn lease_expiry_stops_only_exclusive_replicas() {
@@ -103,6 +104,44 @@ async fn an_agent_that_takes_longer_than_its_lease_to_stop_leaves_it_to_the_next
     assert!(agent.shared.lease.is_held());
     until("the next agent has adopted the replica", || agent.observed(1).ready).await;
     assert_eq!(fixture.machine.state().launches, 1);
+    agent.stop().await;
+}
+
+/// Returns a replica of a job.
+fn job(slot: u32, desired: Desired) -> Assignment {
+    let mut item = replica(slot);
+    item.desired = desired;
+    std::sync::Arc::make_mut(&mut item.spec).mode = Mode::GlobalJob;
+    Assignment::Replica(item)
+}
+
+#[tokio::test]
+async fn after_a_reboot_a_job_runs_again_only_if_a_leader_confirms_it() {
+    let fixture = Fixture::new();
+    let mut agent = fixture.start();
+    agent.begin_session().await;
+    agent
+        .send_full(vec![job(1, Desired::Run), job(2, Desired::Run), item(3)])
+        .await;
+    for id in 1..=3 {
+        agent.until_phase(id, Phase::Running).await;
+    }
+    agent.stop().await;
+
+    fixture.reboot();
+    let mut agent = fixture.start();
+    until("the service is restarted", || agent.observed(3).ready).await;
+    assert_eq!(fixture.machine.state().launches, 4);
+    // The first job has completed since the disk had this state.
+    agent.begin_session().await;
+    agent
+        .send_full(vec![job(1, Desired::Stop), job(2, Desired::Run), item(3)])
+        .await;
+    until("the first job has ended, and the second is restarted", || {
+        agent.observed(1).phase.is_terminal() && fixture.machine.container(2).is_some()
+    })
+    .await;
+    assert_eq!(fixture.machine.state().launches, 5);
     agent.stop().await;
 }
 

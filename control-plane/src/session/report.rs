@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_leader::{MetricSample, Report, concealed_message, record_once, report};
+use gantry_leader::{MetricSample, Report, concealed_message, record_once, report, rerun_warning};
 use gantry_model::demand::{DemandSample, UsageSample};
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
@@ -50,6 +50,7 @@ pub fn size(report: &impl prost::Message, items: usize) -> usize {
 pub fn statuses(state: &State, node: NodeId, statuses: &Statuses) -> Vec<Op> {
     let mut ops = Vec::new();
     let mut rejected = Vec::new();
+    let mut reruns = Vec::new();
     let warnings = statuses
         .warnings
         .iter()
@@ -60,7 +61,12 @@ pub fn statuses(state: &State, node: NodeId, statuses: &Statuses) -> Vec<Op> {
     for status in &statuses.items {
         let id = ReplicaId(status.replica);
         let status_report = match status.decode_observed() {
-            Ok(Some(observed)) => Report::Observed(Box::new(observed)),
+            Ok(Some(observed)) => {
+                if reruns.len() < WARNINGS_MAX {
+                    reruns.extend(rerun_warning(state, node, id, &observed));
+                }
+                Report::Observed(Box::new(observed))
+            }
             Ok(None) => Report::Removed,
             Err(_) if rejected.len() >= QUARANTINE_EVENTS_MAX => continue,
             Err(error) => {
@@ -72,6 +78,7 @@ pub fn statuses(state: &State, node: NodeId, statuses: &Statuses) -> Vec<Op> {
         };
         ops.extend(report(state, node, id, status_report));
     }
+    ops.extend(reruns);
     ops.extend(quarantine(state, node, &rejected));
     ops
 }
@@ -271,4 +278,40 @@ pub fn quarantined(state: &State, node_name: &str) -> Vec<String> {
     let events = state.events().rev();
     let own = events.filter(|event| event.kind == EventKind::Quarantined && event.object == object);
     own.map(|event| event.message).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use gantry_model::Timestamp;
+    use gantry_model::phase::{Observed, Phase};
+    use gantry_proto::internal::Status;
+    use gantry_state::{Object, Transaction};
+
+    use super::*;
+
+    #[test]
+    fn the_status_of_a_second_run_becomes_a_warning() {
+        let replica = serde_json::json!({
+            "id": ReplicaId(7), "service": ServiceId(5), "namespace": "shop", "service_name": "migrate", "slot": { "index": 1 },
+            "revision": 1, "node": NodeId(1), "address": "10.128.0.5", "created_at": 1,
+            "observed": { "phase": "completed", "started_at": 10, "at": 20 },
+        });
+        let replica = Object::Replica(serde_json::from_value(replica).expect("a replica"));
+        let mut state = State::default();
+        state.apply(1, 1, &Transaction::new(Timestamp(1), vec![Op::put(replica)]));
+        let rerun = Observed {
+            phase: Phase::Completed,
+            started_at: Timestamp(30).into(),
+            ..Observed::default()
+        };
+        let reported = Statuses {
+            items: vec![Status::new(ReplicaId(7), Some(&rerun))],
+            warnings: Vec::new(),
+        };
+        let ops = statuses(&state, NodeId(1), &reported);
+        assert!(
+            matches!(&ops[..], [Op::Record(event)] if event.kind == EventKind::Warning),
+            "{ops:?}"
+        );
+    }
 }

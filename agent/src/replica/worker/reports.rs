@@ -9,7 +9,7 @@ use gantry_model::phase::{Exit, OomCause};
 use gantry_model::spec::{ProbeAction, TerminationMessage};
 use gantry_model::{ApiError, DurationMs, ReplicaId, Timestamp};
 
-use super::{Outcome, Worker};
+use super::{Outcome, Wake, Worker};
 use crate::container::process;
 use crate::drivers::Runtime;
 use crate::limits::WORKER_RECOVERY_WAIT;
@@ -62,6 +62,12 @@ impl Worker {
             settings: container.termination_message.clone(),
             last_exit: self.record.machine.containers()[index].last_exit(),
         }
+    }
+
+    /// Applies the command in the inbox before the containers are looked up, so that a stop precedes any restart.
+    pub(crate) fn apply_pending_command(&mut self) {
+        let command = self.inbox.borrow_and_update().clone();
+        self.apply(Wake::Command(command));
     }
 
     /// Looks up the last attempt of each container. With `delay`, waits first, since the previous lookup may have been

@@ -46,6 +46,7 @@ pub use controller::{Controller, OutcomeUnknown, TermStatus, VolatileState};
 pub use moves::suspend_volumes;
 pub use nodes::{
     Leases, NodeInfo, Report, Withdrawal, concealed_message, duplicate, is_valid_name, register, register_all, report,
+    rerun_warning,
 };
 pub use session::{Session, SessionUpdate};
 pub use tasks::autoscale::{AUTOSCALE_INTERVAL, MetricSample};

@@ -3,13 +3,16 @@
 //! An agent resends everything to a new leader, so only new information is written. Reports are not acknowledged: any
 //! lost with a session or a leader are resent to the next one.
 
+use gantry_model::event::EventKind;
 use gantry_model::limits::{
     CONTAINER_MESSAGE_BYTES_MAX, CONTAINERS_MAX, MESSAGE_BYTES_MAX, TERMINATION_MESSAGE_BYTES_MAX,
     TERMINATION_MESSAGES_BYTES_MAX, truncate,
 };
 use gantry_model::phase::{Desired, Observed};
 use gantry_model::{NodeId, ReplicaId};
-use gantry_state::{Key, Op, State};
+use gantry_state::{Key, NewEvent, Op, State};
+
+use crate::record_once;
 
 /// A node's report about one replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,6 +71,31 @@ pub fn report(state: &State, node: NodeId, id: ReplicaId, mut report: Report) ->
         }
         Report::Removed => (replica.desired == Desired::Remove).then_some(Op::Delete(Key::Replica(id))),
     }
+}
+
+/// Returns the warning for a report which shows that a node has started a replica after its end. The stored status is final, so
+/// [`report`] ignores it, and nothing else would show the second run.
+#[must_use]
+pub fn rerun_warning(state: &State, node: NodeId, id: ReplicaId, reported: &Observed) -> Option<Op> {
+    let replica = state.replica(id).filter(|replica| replica.node == Some(node))?;
+    let ended = &replica.observed;
+    if !ended.phase.is_terminal() {
+        return None;
+    }
+    let started_at = reported.last_started_at()?;
+    let is_other_start = ended.last_started_at() != Some(started_at);
+    // The node's clock may have been rolled back with its disk.
+    let is_later = started_at > ended.at || reported.total_restarts() > ended.total_restarts();
+    if !(is_other_start && is_later) {
+        return None;
+    }
+    let message = format!(
+        "node {} has started it again, although it had already ended as {}: the node's disk was probably rolled back; \
+         check what the second run has done",
+        state.node_name(node),
+        ended.phase
+    );
+    record_once(state, NewEvent::new(replica.reference(), EventKind::Warning, message))
 }
 
 #[cfg(test)]
@@ -138,6 +166,39 @@ mod tests {
         write(&mut state, vec![op.expect("the report is new")]);
         let replica = state.replica(ONE).expect("it exists");
         assert_eq!(replica.observed.started_at.get(), Some(Timestamp(9)));
+    }
+
+    #[test]
+    fn a_start_after_the_end_is_reported_once() {
+        let run = |phase, started_at, restarts| Observed {
+            phase,
+            sequence: 1,
+            started_at: Timestamp(started_at).into(),
+            restarts,
+            at: Timestamp(20),
+            ..Observed::default()
+        };
+        let mut state = state();
+        let rerun = run(Phase::Running, 30, 1);
+        assert_eq!(rerun_warning(&state, HERE, ONE, &rerun), None, "it has not ended");
+        let observed = run(Phase::Completed, 10, 1);
+        write(&mut state, vec![Op::Observe { replica: ONE, observed }]);
+        for (case, reported, is_rerun) in [
+            ("the same end", run(Phase::Completed, 10, 1), false),
+            ("the same run, found dead", run(Phase::Stopped, 10, 2), false),
+            ("an earlier run, found dead", run(Phase::Stopped, 5, 0), false),
+            ("a lost record", Observed::default(), false),
+            ("a second run in progress", rerun.clone(), true),
+            ("a second run that has ended", run(Phase::Completed, 30, 0), true),
+            ("a second run by an earlier clock", run(Phase::Completed, 15, 2), true),
+        ] {
+            let warning = rerun_warning(&state, HERE, ONE, &reported);
+            assert_eq!(warning.is_some(), is_rerun, "{case}");
+        }
+        assert_eq!(rerun_warning(&state, NodeId(2), ONE, &rerun), None);
+        let warning = rerun_warning(&state, HERE, ONE, &rerun);
+        write(&mut state, Vec::from_iter(warning));
+        assert_eq!(rerun_warning(&state, HERE, ONE, &rerun), None);
     }
 
     #[test]

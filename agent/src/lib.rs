@@ -41,6 +41,7 @@ mod session;
 mod testing;
 #[cfg(test)]
 mod tests;
+mod trial;
 mod usage;
 mod volume_users;
 mod workers;
@@ -119,6 +120,9 @@ pub use workers::run_worker;
 pub async fn run(config: AgentConfig, stop: CancellationToken) -> Result<(), ApiError> {
     config.check()?;
     capacity::raise_file_limit(&config)?;
+    if gantry_upgrade::is_on_trial() {
+        trial::check_as_new_binary(config.data_dir.clone(), config.run_dir.clone()).await?;
+    }
     let disk = {
         let data_dir = config.data_dir.clone();
         let run_dir = config.run_dir.clone();
@@ -414,7 +418,9 @@ impl Agent {
         let session = AbortOnDropHandle::new(task::spawn(session.run(stopped.clone())));
         let outcome = tasks.join().await;
         stopped.cancel();
-        let rejection = session.await.map_err(|_| ApiError::internal("agent", "the session crashed"))?;
+        let rejection = session
+            .await
+            .map_err(|_| ApiError::internal("agent", "the session crashed"))?;
         if let Some(rejection) = rejection {
             tracing::error!(error = %rejection.error, "node rejected by the cluster; stopping its replicas");
             membership::stop_replicas(shared.drivers.runtime.as_ref(), &shared.disk).await;
@@ -533,6 +539,7 @@ impl Agent {
         };
         let upgrade = UpgradeServer::new(UpgradeService {
             shared: Arc::clone(shared),
+            node: service.node.clone(),
             upgrader: self.upgrader,
         });
         let trial = grpc::upgrade::pass_trial(Arc::clone(shared));

@@ -10,7 +10,17 @@ use super::Publication;
 use super::journal::{DAMAGE_REMEDY, DRIVERS_FILE, Record};
 use super::state::State;
 use super::volume::Volume;
-use crate::data_dir::{io_error, read_disposable, read_durable};
+use crate::data_dir::{check, io_error, read_disposable, read_durable};
+
+/// Checks the records of the volumes in the journal `dir`. The list of the drivers is rebuilt from their sockets.
+pub(crate) fn check_files(dir: &Path) -> Result<(), ApiError> {
+    for path in check::entries(dir)? {
+        if path.extension().is_some_and(|extension| extension == "json") && !path.ends_with(DRIVERS_FILE) {
+            check::durable::<Record>(&path)?;
+        }
+    }
+    Ok(())
+}
 
 /// A replica that `exists` keeps its volumes until its worker has found that it has ended. Blocks.
 pub(crate) fn load(dir: &Path, exists: impl Fn(ReplicaId) -> bool) -> Result<State, ApiError> {

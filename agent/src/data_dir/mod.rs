@@ -18,6 +18,7 @@
 //!
 //! Secrets are stored only in `run_dir`, readable only by the owner. They survive an agent restart but not a reboot.
 
+pub(crate) mod check;
 pub(crate) mod probe;
 pub(crate) mod retained_logs;
 pub(crate) mod trash;
@@ -175,6 +176,16 @@ impl Disk {
             tracing::warn!(%error, "failed to open the trash directory");
         }
         Ok(disk)
+    }
+
+    /// Returns the data directory.
+    pub(crate) fn data_dir(&self) -> &Path {
+        &self.data_dir
+    }
+
+    /// Returns the run directory.
+    pub(crate) fn run_dir(&self) -> &Path {
+        &self.run_dir
     }
 
     /// Returns the identity directory.

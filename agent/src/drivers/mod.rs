@@ -6,6 +6,7 @@ pub(crate) mod cdi;
 pub(crate) mod containers;
 pub(crate) mod dns;
 mod exec;
+pub(crate) mod file_check;
 pub(crate) mod freezer;
 pub(crate) mod handle_error;
 mod image_progress;

@@ -11,6 +11,7 @@ pub(crate) mod copies;
 mod device;
 mod docker;
 mod ephemeral;
+pub(crate) mod file_check;
 pub(crate) mod gate;
 pub(crate) mod image;
 pub(crate) mod known;

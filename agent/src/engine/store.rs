@@ -19,7 +19,7 @@ use gantry_model::container::network_id;
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 
 use super::record::Record;
-use crate::data_dir;
+use crate::data_dir::{self, check};
 use crate::host::faults;
 use crate::node::report::LocalNetwork;
 
@@ -43,6 +43,25 @@ impl RecordStore {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
         created.map_err(|error| io_error("create", &dir, &error))?;
         Ok(Self { dir })
+    }
+
+    /// Checks the records of containers and networks under the agent's data directory.
+    pub(crate) fn check_files(data_dir: &Path) -> Result<(), ApiError> {
+        let store = Self {
+            dir: data_dir.join("containers"),
+        };
+        for dir in check::directories(&store.dir)? {
+            match dir.join(SYNCED).exists() {
+                true => check::durable::<Record>(&dir.join(RECORD))?,
+                false => check::disposable::<Record>(&dir.join(RECORD))?,
+            }
+            check::disposable::<Record>(&dir.join(STARTING))?;
+        }
+        for path in check::entries(&store.network_dir())? {
+            // An entry with an extension is the witness or a temporary file of a record.
+            check::durable::<(String, LocalNetwork)>(&path.with_extension(""))?;
+        }
+        Ok(())
     }
 
     /// Returns a container's directory.

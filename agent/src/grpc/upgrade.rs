@@ -12,10 +12,13 @@ use gantry_upgrade::Upgrader;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::node::context::Shared;
+use crate::trial;
 
 /// Implements the service.
 pub(crate) struct UpgradeService {
     pub(crate) shared: Arc<Shared>,
+    /// The node's name.
+    pub(crate) node: String,
     pub(crate) upgrader: Upgrader,
 }
 
@@ -43,6 +46,9 @@ impl Upgrade for UpgradeService {
         let started = async move {
             let options = gantry_upgrade::first_message(&mut input).await?;
             let (staged, _) = self.upgrader.stage(&options, input).await?;
+            let disk = &self.shared.disk;
+            let object = format!("node {}", self.node);
+            trial::check_before_upgrade(object, disk.data_dir().into(), disk.run_dir().into()).await?;
             self.upgrader.activate(&staged)
         };
         started.await.map_err(|error| from_error(&error))?;

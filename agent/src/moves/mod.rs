@@ -109,6 +109,11 @@ pub(crate) async fn restore(shared: &Shared, data_dir: &Path) -> Result<(), ApiE
     Ok(())
 }
 
+/// Checks the records of moves and standby copies under the agent's data directory.
+pub(crate) fn check_files(data_dir: &Path) -> Result<(), ApiError> {
+    MoveStore::new(data_dir).check_files()
+}
+
 impl Moves {
     pub(crate) fn new(
         node: NodeId,

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use crate::config::AgentConfig;
 use crate::container::probe;
 use crate::container::process::stop_signal;
-use crate::data_dir::{self, Disk, Record};
+use crate::data_dir::{self, Disk, Record, check};
 use crate::drivers::{Runtime, keep_layers};
 use crate::host::blocking;
 use crate::node::context::Shared;
@@ -214,6 +214,14 @@ pub(crate) async fn persist(
         let list = revocations.borrow_and_update().clone();
         blocking(move || save(&shared.disk, REVOCATIONS_FILE, &list)).await;
     }
+}
+
+/// Checks the files of this module in the identity directory `dir`.
+pub(crate) fn check_files(dir: &Path) -> Result<(), ApiError> {
+    check::durable::<String>(&dir.join(INSTANCE_FILE))?;
+    check::durable::<Option<String>>(&dir.join(TOKEN_FILE))?;
+    check::durable::<(NodeId, Rejected)>(&dir.join(REJECTED_FILE))?;
+    check::durable::<RevocationList>(&dir.join(REVOCATIONS_FILE))
 }
 
 fn path(disk: &Disk, file: &str) -> PathBuf {

@@ -86,6 +86,9 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         Err(error) => return Err(error.into()),
     }
     gantry_pki::ensure_private_dir(&config.data_dir)?;
+    if gantry_upgrade::is_on_trial() {
+        notifier::check_files(&config.data_dir)?;
+    }
     if shutdown
         .run_until_cancelled(wait_for_predecessor(&raft_dir))
         .await
@@ -126,6 +129,7 @@ async fn serve(config: ServerConfig, keys: Keyring, shutdown: &CancellationToken
         versions: config.versions,
         keys,
         has_run,
+        repairs_damage: !gantry_upgrade::is_on_trial(),
         ..raft_options(&config.data_dir, server, &config.advertise)
     };
     if let Some(entries) = config.snapshot_entries {
@@ -287,6 +291,13 @@ async fn serve(config: ServerConfig, keys: Keyring, shutdown: &CancellationToken
         comparing, timing
     );
     if let Ok(Stopped::Diverged(divergence)) = outcome {
+        // The new binary may read or apply the log differently, which discarding the log would not correct.
+        if gantry_upgrade::is_on_trial() {
+            return Err(
+                ApiError::internal("this server", "its state differs from that of the majority")
+                    .hint("if it also differs with the previous binary, that one rebuilds it; then upgrade again"),
+            );
+        }
         let rebuilding = repairs::rebuild(&context, &config.data_dir, options, divergence);
         let rebuilding = systemd::supervised("rebuilding the state", || async {}, rebuilding);
         if shutdown.run_until_cancelled(rebuilding).await.transpose()?.is_none() {

@@ -42,6 +42,7 @@ fn containers_survive_their_agent_and_are_adopted_after_its_restart() {
 
     cluster.process("agent", "h2").kill();
     assert_eq!(cluster.containers("h2"), running, "containers outlive their agent");
+    a_binary_on_trial_that_cannot_read_the_records_says_so(&cluster);
     cluster.start_agent("h2");
     until("the agent has adopted its containers", || {
         let answer = cluster.gantry(&["exec", "web.1", "--", "true"]);
@@ -52,6 +53,21 @@ fn containers_survive_their_agent_and_are_adopted_after_its_restart() {
     assert!(
         replicas.iter().all(|replica| replica["observed"]["restarts"] == 0),
         "{replicas:?}"
+    );
+}
+
+/// Starts the agent as the guard of an upgrade does. A blank that breaks their checksums stands in for another format of the records.
+fn a_binary_on_trial_that_cannot_read_the_records_says_so(cluster: &Cluster) {
+    let script = format!(
+        "cd /var/lib/gantry/agent; sed -i '1s/^/ /' replicas/*/record.json
+         GANTRY_UPGRADE_TRIAL=$PWD/upgrade-ready timeout 60 {} agent; echo \"exit $?\"
+         sed -i '1s/^ //' replicas/*/record.json; cat upgrade-error; test ! -e upgrade-ready",
+        gantry_tests::binary()
+    );
+    let output = cluster.lab.exec("h2", &["sh", "-c", &script]).ok();
+    assert!(
+        output.starts_with("exit 1\n") && output.contains("record.json"),
+        "{output}"
     );
 }
 

@@ -59,6 +59,11 @@ fn parse_lineage(text: &[u8]) -> Option<Lineage> {
     (stored.trim_end() == checksum(json) && lineage.ancestors.len() <= ANCESTORS_MAX).then_some(lineage)
 }
 
+/// Fails if the copy in `dir` has a lineage that is unreadable.
+pub(crate) fn check_lineage(dir: &Path) -> Result<(), gantry_model::ApiError> {
+    crate::data_dir::check::content(&dir.join(LINEAGE), |text| parse_lineage(text).is_some())
+}
+
 /// Returns `None` if the file is missing or damaged.
 pub(crate) fn stored_lineage(dir: &Path) -> io::Result<Option<Lineage>> {
     match fs::read(dir.join(LINEAGE)) {

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::data_dir;
 
 /// File with the [`Record`], stored next to the data directory.
-const RECORD: &str = "quota.json";
+pub(super) const RECORD: &str = "quota.json";
 
 /// The first project that volumes use, far above those that administrators and other container engines assign.
 const PROJECT_FIRST: u32 = 1 << 30;
@@ -47,7 +47,7 @@ pub(crate) enum QuotaError {
 
 /// The project of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Record {
+pub(super) struct Record {
     project: u32,
     /// The services that have requested the limit.
     services: BTreeSet<String>,

@@ -72,7 +72,7 @@ pub(super) fn adopt(dir: &Path, name: &str, purpose: &str) -> io::Result<()> {
 }
 
 /// Modification time in seconds and nanoseconds, and size in bytes.
-type Stamp = (i64, i64, u64);
+pub(super) type Stamp = (i64, i64, u64);
 
 fn stamp(copy: &Path) -> Option<Stamp> {
     let found = fs::symlink_metadata(copy).ok()?;

@@ -6,15 +6,33 @@ use std::path::Path;
 use std::{fs, io};
 
 use gantry_env::{Env, System, sync_dir};
-use gantry_model::MoveId;
 use gantry_model::volume_copy::{CopyKind, RetiredName};
 use gantry_model::volume_move::{CopyState, Origin, Transfer};
+use gantry_model::{ApiError, MoveId};
 use gantry_sys::tree::remove_if_exists;
 
-use super::{MoveStore, RETIRING, TAKEN_AT, names_in};
+use super::{MoveStore, RECORDS, RETIRING, TAKEN_AT, names_in};
+use crate::data_dir::check;
 use crate::drivers::volumes::{copies, metadata};
 
 impl MoveStore {
+    /// Fails if one of the repairs below would discard a file that exists. Changes nothing.
+    pub(in crate::moves) fn check_files(&self) -> Result<(), ApiError> {
+        for dir in check::directories(&self.volumes.join(".moves"))? {
+            for (_, file) in RECORDS {
+                check::content(&dir.join(file), |text| serde_json::from_slice::<Transfer>(text).is_ok())?;
+            }
+            let complete = dir.join("complete");
+            check::content(&complete.join(TAKEN_AT), |text| {
+                str::from_utf8(text).is_ok_and(|text| text.parse::<u64>().is_ok())
+            })?;
+            for copy in check::directories(&complete.join("volumes"))? {
+                metadata::check_lineage(&copy)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Reads the record of a move. If that is missing or damaged, removes the move's directory and returns `None`.
     pub(super) fn load_record(&self, id: MoveId) -> io::Result<Option<(Transfer, CopyState)>> {
         let dir = self.dir(id);

@@ -14,11 +14,11 @@ mod services;
 mod tracker;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use gantry_model::Uid;
+use gantry_model::{ApiError, Uid};
 use gantry_rpc::task;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -30,6 +30,26 @@ use crate::context::Context;
 /// Interval between two observations.
 const TICK: Duration = Duration::from_secs(1);
 
+/// The start of the names of the files with unresolved outages.
+const FILE_PREFIX: &str = "notifications-";
+
+/// Fails if one of those files is unreadable. Changes nothing. Blocks.
+pub fn check_files(data_dir: &Path) -> Result<(), ApiError> {
+    for entry in std::fs::read_dir(data_dir).into_iter().flatten().flatten() {
+        let path = entry.path();
+        let name = entry.file_name();
+        let is_store = name
+            .to_str()
+            .is_some_and(|name| name.starts_with(FILE_PREFIX) && name.ends_with(".json"));
+        if is_store && let Err(error) = Store::read(&path) {
+            let reason = format!("failed to read {}: {error}", path.display());
+            return Err(ApiError::internal("server", reason)
+                .hint("delete the file, which at worst repeats the notification of an outage, and upgrade again"));
+        }
+    }
+    Ok(())
+}
+
 /// Runs the observers and two senders for each channel, while there are channels.
 pub async fn run(context: Arc<Context>, diagnostics: DiagnosticsService, data_dir: PathBuf) {
     let cluster = watch::Sender::new(Vec::new());
@@ -37,7 +57,7 @@ pub async fn run(context: Arc<Context>, diagnostics: DiagnosticsService, data_di
     let mut observing = Vec::new();
     let mut sending: BTreeMap<Uid, [AbortOnDropHandle<()>; 2]> = BTreeMap::new();
     let mut revision = context.raft.revision();
-    let file_of = |uid: Uid| data_dir.join(format!("notifications-{uid}.json"));
+    let file_of = |uid: Uid| data_dir.join(format!("{FILE_PREFIX}{uid}.json"));
     loop {
         let state = context.raft.shared_state();
         for (uid, _) in sending.extract_if(.., |uid, _| state.channels().all(|channel| channel.uid != *uid)) {

@@ -32,13 +32,15 @@ pub enum Store {
 impl Store {
     /// Reads a local store. Without a readable file, the outage is at worst reported again.
     pub fn open(path: PathBuf) -> Self {
-        let stored = std::fs::read(&path)
-            .ok()
-            .and_then(|bytes| serde_json::from_slice(&bytes).ok());
         Self::Local {
-            delivery: stored.unwrap_or_default(),
+            delivery: Self::read(&path).unwrap_or_default(),
             path,
         }
+    }
+
+    /// Reads the file of a local store.
+    pub fn read(path: &std::path::Path) -> std::io::Result<Box<Delivery>> {
+        Ok(serde_json::from_slice(&std::fs::read(path)?)?)
     }
 }
 

@@ -97,6 +97,9 @@ pub enum OpenError {
         /// Whether this server is known to be the only voter. Otherwise it may have peers.
         is_only_voter: bool,
     },
+    /// A file is damaged, and [`crate::Options::repairs_damage`] is not set.
+    #[error(transparent)]
+    Unrepaired(Damage),
     /// A file that should hold a version number is missing or holds something else.
     #[error("{} is damaged: it is missing or holds no version number", path.display())]
     InvalidNumber {
@@ -327,6 +330,11 @@ impl From<OpenError> for ApiError {
                 composed = loss_remedy(*remaining, *is_only_voter);
                 (ErrorCode::Internal, composed.as_str())
             }
+            OpenError::Unrepaired(_) => (
+                ErrorCode::Internal,
+                "if the file is damaged, the previous binary repairs it when it starts: upgrade again once `gantry cluster status` shows \
+                 the server as caught up",
+            ),
             OpenError::Undecodable { .. } => (ErrorCode::Invalid, "run the version of gantry that wrote it"),
             OpenError::UnsupportedVersion(error) => return error.clone(),
             OpenError::NewerRocksDb { .. } => (

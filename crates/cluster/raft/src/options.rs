@@ -28,6 +28,8 @@ pub struct Options {
     pub versions: VersionRange,
     /// Whether the server has run before, so that a missing log is a lost one.
     pub has_run: bool,
+    /// Whether a damaged log, snapshot or watermark is repaired. Otherwise the server refuses to start, and changes no file.
+    pub repairs_damage: bool,
     /// Interval between heartbeats. At 150 ms, four fit into the shortest lease, so one lost packet does not depose a
     /// leader.
     pub heartbeat_ms: u64,
@@ -73,6 +75,7 @@ impl Options {
             keys: Keyring::default(),
             versions: VersionRange::CURRENT,
             has_run: false,
+            repairs_damage: true,
             heartbeat_ms: 150,
             election_min_ms: 500,
             election_max_ms: ELECTION_TIMEOUT_MIN.0,

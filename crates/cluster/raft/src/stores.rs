@@ -77,6 +77,9 @@ impl Stores {
             Some(loss) => judge(loss, recorded.as_ref(), on_loss)?,
             None => missing_watermark(options, log.as_ref(), recorded.as_ref()),
         };
+        if let Some(damage) = damage.as_ref().filter(|_| !options.repairs_damage) {
+            return Err(OpenError::Unrepaired(damage.clone()));
+        }
         let has_no_log = !matches!(log, Ok(Some(_)));
         if damage.is_some() || (options.has_run && has_no_log) {
             Recovery::require(&options.dir).map_err(failed)?;

@@ -116,6 +116,15 @@ impl Catalog {
         trusted_json(&document, &bytes).map(Some)
     }
 
+    /// Fails if the catalog of the store at `dir` exists, and is damaged or has another format.
+    pub(crate) fn check(dir: &Path) -> Result<()> {
+        let path = dir.join(FILE);
+        match read_checksummed(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(ImageError::io("read", &path)(error)),
+            Ok(_) | Err(_) => Self::load(dir).map(drop),
+        }
+    }
+
     /// Replaces the catalog on disk.
     pub(crate) fn save(&mut self, dir: &Path) -> Result<()> {
         self.format = FORMAT;

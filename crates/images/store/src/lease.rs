@@ -141,10 +141,7 @@ impl Leases {
         }
         for (name, path) in documents(&dir.join(ROOTS))? {
             match read_checksummed(&path) {
-                Ok(bytes) => drop(
-                    held.roots
-                        .insert(name, trusted_json(&path.display().to_string(), &bytes)?),
-                ),
+                Ok(bytes) => drop(held.roots.insert(name, parse_roots(&path, &bytes)?)),
                 // Its owner sets it again.
                 Err(error) => tracing::warn!(%error, path = %path.display(), "ignoring a root set"),
             }
@@ -152,6 +149,22 @@ impl Leases {
         *leases.lock() = held;
         leases.expire();
         Ok(leases)
+    }
+
+    /// Fails if a root set of the store at `dir` is unreadable.
+    pub(crate) fn check_roots(dir: &Path) -> Result<()> {
+        let roots = dir.join(ROOTS);
+        if !roots.exists() {
+            return Ok(());
+        }
+        for (_, path) in documents(&roots)? {
+            let bytes = match read_checksummed(&path) {
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+                read => read.map_err(ImageError::io("read", &path))?,
+            };
+            parse_roots(&path, &bytes)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, LeaseState> {
@@ -280,4 +293,8 @@ fn documents(dir: &Path) -> Result<Vec<(String, PathBuf)>> {
         }
     }
     Ok(found)
+}
+
+fn parse_roots(path: &Path, bytes: &[u8]) -> Result<BTreeSet<GcNode>> {
+    trusted_json(&path.display().to_string(), bytes)
 }

@@ -234,6 +234,15 @@ impl Store {
         Ok(store)
     }
 
+    /// Reads the durable records of the store at `dir`, which may be open. Changes nothing.
+    ///
+    /// # Errors
+    /// Fails if [`Store::open`] would refuse or rebuild one that exists.
+    pub fn check_files(dir: &Path) -> Result<()> {
+        Catalog::check(dir)?;
+        Leases::check_roots(dir)
+    }
+
     /// Returns another handle of this store, whose unpacking, packing and importing is done by `helpers`.
     #[must_use]
     pub fn with_helpers(&self, helpers: Helpers) -> Self {

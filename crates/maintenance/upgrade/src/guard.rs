@@ -1,6 +1,7 @@
 //! The guard, which runs the new binary on trial and then installs it or rolls back, and the other steps that `main` runs for an upgrade.
 //!
-//! **Invariant:** every release keeps the step `describe`, its output, and [`TRIAL_VARIABLE`], because another release relies on them.
+//! **Invariant:** every release keeps the step `describe`, its output, [`TRIAL_VARIABLE`] and [`trial_error_file`], because another
+//! release relies on them.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -78,6 +79,19 @@ impl Step {
 /// Returns the file that holds the reason why the last upgrade failed.
 pub(crate) fn failure_file(data_dir: &Path) -> PathBuf {
     data_dir.join("upgrade-failure")
+}
+
+/// Returns the file in which a daemon on trial leaves the error with which it exits. `ready_file` is the value of [`TRIAL_VARIABLE`].
+pub(crate) fn trial_error_file(ready_file: &Path) -> PathBuf {
+    ready_file.with_file_name("upgrade-error")
+}
+
+/// Returns why a daemon on trial has exited, and removes the file with its error.
+fn exit_reason(ready_file: &Path, status: ExitStatus) -> UpgradeError {
+    let file = trial_error_file(ready_file);
+    let reason = fs::read_to_string(&file);
+    let _ = fs::remove_file(&file);
+    reason.map_or(UpgradeError::Exited(status), |reason| UpgradeError::Failed { reason })
 }
 
 /// Returns a command with the arguments of this process.
@@ -175,6 +189,8 @@ enum UpgradeError {
     Start { source: io::Error },
     #[error("the new binary exited ({0})")]
     Exited(ExitStatus),
+    #[error("the new binary failed: {reason}")]
+    Failed { reason: String },
     #[error("the new binary exited ({0})")]
     Wait(io::Error),
     #[error("the new binary was not ready within {timeout}")]
@@ -189,6 +205,7 @@ enum UpgradeError {
 async fn trial(plan: &Plan, stop: &CancellationToken) -> Result<Child, UpgradeError> {
     let ready_file = plan.data_dir.join("upgrade-ready");
     let _ = fs::remove_file(&ready_file);
+    let _ = fs::remove_file(trial_error_file(&ready_file));
     let mut command = same_command(RUNNING_BINARY);
     Step::Launch(plan.staged.clone()).select(&mut command);
     command.env(TRIAL_VARIABLE, &ready_file).env_remove("NOTIFY_SOCKET");
@@ -201,7 +218,7 @@ async fn trial(plan: &Plan, stop: &CancellationToken) -> Result<Child, UpgradeEr
     };
     let verdict = tokio::select! {
         () = ready => Ok(()),
-        status = child.wait() => Err(status.map_or_else(UpgradeError::Wait, UpgradeError::Exited)),
+        status = child.wait() => Err(status.map_or_else(UpgradeError::Wait, |status| exit_reason(&ready_file, status))),
         () = tokio::time::sleep(plan.timeout.to_std()) => Err(UpgradeError::NotReady { timeout: plan.timeout }),
         () = stop.cancelled() => Err(UpgradeError::Stopped),
     };
@@ -305,6 +322,19 @@ mod tests {
     #[test]
     fn a_rollback_restores_a_file_that_another_member_has_replaced() {
         assert!(concluded("new", Err(UpgradeError::Stopped)).0 == fs::read(RUNNING_BINARY).unwrap());
+    }
+
+    #[test]
+    fn the_error_of_a_daemon_on_trial_is_the_reason_of_one_rollback() {
+        let dir = tempfile::tempdir().unwrap();
+        let ready_file = dir.path().join("upgrade-ready");
+        fs::write(dir.path().join("upgrade-error"), "failed to read set.json").unwrap();
+        let error = exit_reason(&ready_file, ExitStatus::default());
+        let (installed, reason) = concluded("old", Err(error));
+        assert_eq!(installed, b"old");
+        assert_eq!(reason.unwrap(), "the new binary failed: failed to read set.json");
+        let next = exit_reason(&ready_file, ExitStatus::default());
+        assert!(matches!(next, UpgradeError::Exited(_)), "{next}");
     }
 
     #[test]

@@ -8,6 +8,7 @@
 //! **Invariant:** the process ID never changes, so a service manager sees no restart.
 //! **Invariant:** the installed file is replaced only after the new binary has been ready. A crash or a reboot before that is a rollback.
 //! **Invariant:** a rollback runs only code of the old binary.
+//! **Invariant:** a daemon on trial reads its durable files before it changes any, and exits if it cannot (see `is_on_trial`).
 //! **Invariant:** a received binary never runs unless a key in a file of this machine has signed it, as a release that is not older.
 //! **Invariant:** a daemon without root cannot write the installed file. The installer does, and repeats that check with its own copy.
 //!
@@ -31,4 +32,6 @@ pub use guard::{Description, reap_inherited_children, run_step};
 pub use installer::run_installer;
 pub use signature::{InvalidKey, RELEASE_KEYS_FILE, ReleaseKeys};
 #[cfg(target_os = "linux")]
-pub use upgrader::{RemoteUpgrade, Staged, Upgrader, first_message, restart_if_upgrading};
+pub use upgrader::{
+    RemoteUpgrade, Staged, Upgrader, first_message, is_on_trial, report_trial_error, restart_if_upgrading,
+};

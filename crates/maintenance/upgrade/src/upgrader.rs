@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
 use crate::binary::{self, BINARY_BYTES_MAX, RUNNING_BINARY};
-use crate::guard::{Description, Plan, Step, TRIAL_VARIABLE, failure_file, same_command};
+use crate::guard::{Description, Plan, Step, TRIAL_VARIABLE, failure_file, same_command, trial_error_file};
 use crate::installer_client;
 use crate::signature::{Rejection, ReleaseKeys, SignedRelease};
 
@@ -373,7 +373,25 @@ fn first_error(output: &Output) -> String {
 }
 
 fn is_in_progress() -> bool {
-    PENDING.get().is_some() || std::env::var_os(TRIAL_VARIABLE).is_some()
+    PENDING.get().is_some() || is_on_trial()
+}
+
+/// Returns whether this daemon is a new binary on trial. It must then repair no file, but fail: what looks like damage may be a format
+/// that only the previous binary reads.
+#[must_use]
+pub fn is_on_trial() -> bool {
+    std::env::var_os(TRIAL_VARIABLE).is_some()
+}
+
+/// If this daemon is on trial, leaves the error with which it is about to exit, which becomes the reason of the rollback.
+pub fn report_trial_error(error: &ApiError) {
+    let Some(ready_file) = std::env::var_os(TRIAL_VARIABLE) else {
+        return;
+    };
+    let file = trial_error_file(Path::new(&ready_file));
+    if let Err(error) = write_atomic(&file, error.to_string().as_bytes(), WriteOptions::PRIVATE) {
+        tracing::warn!(%error, file = %file.display(), "failed to report why the new binary has failed");
+    }
 }
 
 /// Writes the stream to a new executable file, and returns its digest. A broken stream yields another digest than expected.

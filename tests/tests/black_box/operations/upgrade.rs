@@ -219,6 +219,15 @@ fn members_that_share_a_binary_are_rolled_back_and_upgraded_under_systemd() {
         "cmp gantry next; mv gantry replaced; mv previous gantry; systemctl restart gantry-agent; mv replaced gantry";
     let _ = machine.sh(accept).ok();
     let units = machine.sh(UNITS).ok();
+    // A file that is already damaged keeps the agent from stopping, until the remedy is applied.
+    let damaged = "/var/lib/gantry/agent/names-recovery";
+    let _ = machine.sh(&format!("echo damage >{damaged}")).ok();
+    assert_fails(
+        &machine,
+        "next",
+        &format!("has a damaged file: failed to read {damaged}"),
+    );
+    let _ = machine.sh(&format!("rm {damaged}")).ok();
     let output = machine.sh("gantry cluster upgrade next").ok();
     assert_eq!(output, "Upgraded node h1\nMembers that already had the binary: 1\n");
     assert_eq!(machine.sh(UNITS).ok(), units);

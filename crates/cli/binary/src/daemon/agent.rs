@@ -257,7 +257,8 @@ pub async fn run(args: AgentArgs) -> Outcome {
     };
     let shutdown = daemon::shutdown_on_signal()?;
     gantry_agent::enable_workers()?;
-    gantry_agent::run(config, shutdown.clone()).await?;
+    let outcome = gantry_agent::run(config, shutdown.clone()).await;
+    outcome.inspect_err(gantry_upgrade::report_trial_error)?;
     Ok(daemon::restart_if_upgrading(&shutdown)?)
 }
 

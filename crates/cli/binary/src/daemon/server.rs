@@ -113,6 +113,10 @@ pub async fn run(args: ServerArgs) -> Outcome {
     gantry_pki::ensure_private_dir(&args.data_dir)?;
     let join = args.join.resolve(SERVER_PORT, &args.data_dir)?;
     become_owner(&args.data_dir)?;
+    if gantry_upgrade::is_on_trial() && args.advertise.is_none() {
+        let checked = AdvertisedFile::of(&args.data_dir).check();
+        checked.inspect_err(gantry_upgrade::report_trial_error)?;
+    }
     let servers = join.as_ref().map(|(servers, _)| servers.clone()).unwrap_or_default();
     let config = ServerConfig {
         advertise: advertised(&args, &servers),
@@ -133,7 +137,8 @@ pub async fn run(args: ServerArgs) -> Outcome {
         remote_upgrade: args.upgrade.policy(),
     };
     let shutdown = daemon::shutdown_on_signal()?;
-    gantry_control_plane::run(config, shutdown.clone()).await?;
+    let outcome = gantry_control_plane::run(config, shutdown.clone()).await;
+    outcome.inspect_err(gantry_upgrade::report_trial_error)?;
     Ok(daemon::restart_if_upgrading(&shutdown)?)
 }
 
@@ -155,7 +160,10 @@ fn advertised(args: &ServerArgs, servers: &[String]) -> String {
     match &args.advertise {
         Some(advertise) => {
             let advertise = address::with_port(advertise, args.listen.port());
-            saved.write(&advertise);
+            // The installed binary saves it after the trial.
+            if !gantry_upgrade::is_on_trial() {
+                saved.write(&advertise);
+            }
             advertise
         }
         None => saved.read().unwrap_or_else(|| daemon::advertised(args.listen, servers)),
@@ -176,6 +184,17 @@ impl AdvertisedFile {
         let dir = self.0.parent().map_or(Ok(()), fs::create_dir_all);
         if let Err(error) = dir.and_then(|()| write_checksummed(&self.0, advertise.as_bytes(), WriteOptions::PRIVATE)) {
             tracing::warn!(%error, file = %self.0.display(), "failed to save the advertised address");
+        }
+    }
+
+    /// Fails if the file exists and is unreadable, in which case the server might advertise another address.
+    fn check(&self) -> Result<(), ApiError> {
+        match read_checksummed(&self.0) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                let reason = format!("failed to read {}: {error}", self.0.display());
+                Err(ApiError::internal("server", reason).hint("restart the server with --advertise, and upgrade again"))
+            }
+            Ok(_) | Err(_) => Ok(()),
         }
     }
 

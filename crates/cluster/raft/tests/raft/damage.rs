@@ -71,7 +71,11 @@ async fn a_changed_length_that_looks_like_a_torn_tail_elects_no_leader_without_t
     let mut bytes = fs::read(&wal).unwrap();
     // The high byte of the first record's length.
     bytes[5] ^= 0x40;
-    fs::write(&wal, bytes).unwrap();
+    fs::write(&wal, &bytes).unwrap();
+    // A new binary on trial leaves the repair to the previous one.
+    let on_trial = cluster.try_start(id(2), |options| options.repairs_damage = false).await;
+    assert!(matches!(on_trial, Err(gantry_raft::OpenError::Unrepaired(_))));
+    assert_eq!(fs::read(&wal).unwrap(), bytes);
     assert!(cluster.start(id(2)).await.damage().is_some());
     // The loss is not forgotten with the damaged file.
     cluster.stop(id(2)).await;

@@ -139,17 +139,27 @@ impl Cluster {
 
     /// Starts a server on its directory, which is created on first use.
     pub async fn start(&mut self, id: ServerId) -> Replicated {
+        self.try_start(id, |_| ()).await.unwrap()
+    }
+
+    /// Like [`Self::start`], with other options.
+    pub async fn try_start(
+        &mut self,
+        id: ServerId,
+        adjust: fn(&mut Options),
+    ) -> Result<Replicated, gantry_raft::OpenError> {
         let dir = self.dirs.entry(id).or_insert_with(|| TempDir::new().unwrap());
         let mut options = Options::new(id, format!("server-{}", id.0), dir.path());
         options.boot = self.boot.to_string();
         (self.adjust)(&mut options);
+        adjust(&mut options);
         let transport = MemoryTransport {
             net: self.net.clone(),
             from: id,
         };
-        let server = Replicated::open(options, Arc::new(transport)).await.unwrap();
+        let server = Replicated::open(options, Arc::new(transport)).await?;
         self.net.servers.lock().unwrap().insert(id, server.clone());
-        server
+        Ok(server)
     }
 
     pub async fn stop(&self, id: ServerId) {

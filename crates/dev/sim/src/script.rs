@@ -5,6 +5,7 @@ mod gangs;
 mod moves;
 mod reservations;
 mod sleep;
+mod stalls;
 
 use std::collections::BTreeMap;
 
@@ -235,6 +236,8 @@ pub enum Fault {
     NodeDown(usize),
     /// An agent crashes while its containers keep running.
     AgentDown(usize),
+    /// A server's process is suspended. What arrives meanwhile waits, and is handled in any order when it resumes.
+    Stall(usize),
     /// A one-way partition from the first host to the second.
     Cut(Host, Host),
     /// A host is partitioned from all others, in both directions.
@@ -263,7 +266,8 @@ impl Fault {
         match *self {
             Self::ServerDown(server) | Self::LogDamage(server, _) => Some(Host::Server(server)),
             Self::NodeDown(node) | Self::AgentDown(node) | Self::AgentFileDamage(node) => Some(Host::Node(node)),
-            Self::Cut(..)
+            Self::Stall(_)
+            | Self::Cut(..)
             | Self::Isolate(_)
             | Self::Loss(_)
             | Self::Slow(_)
@@ -364,6 +368,7 @@ impl Script {
         add_relabeling(&mut steps, seed);
         add_pod_rules(&mut steps, seed);
         add_disk_faults(&mut steps, seed);
+        stalls::add(&mut steps, seed);
         steps.sort_by_key(|step| step.at);
         Self::with_images(seed, steps)
     }

@@ -217,6 +217,25 @@ fn server_that_has_lost_entries_elects_no_leader_without_them() {
     }
 }
 
+/// Each server in turn stalls for longer than an election, so that one of them resumes as a deposed leader.
+#[test]
+fn leader_that_resumes_from_a_stall_commits_nothing() {
+    let with_only_stalls = |seed| {
+        let mut script = serde_json::to_value(Script::native(seed)).expect("a script is serializable");
+        let steps = script["steps"].as_array_mut().expect("a list");
+        steps.retain(|step| step["action"].get("fault").is_none());
+        steps.extend((0..6_u64).map(|turn| {
+            let fault = json!({ "fault": { "stall": turn % 3 }, "duration_ms": 3_000 });
+            json!({ "at": 3_000 + turn * 3_500, "action": { "fault": fault } })
+        }));
+        serde_json::from_value::<Script>(script).expect("a script")
+    };
+    let is_detected = |script: &Script| violated_invariant(script, Some(InjectedBug::NoFence)).is_some();
+    let found = (0..SEEDS_PER_BUG).map(with_only_stalls).find(is_detected);
+    let found = found.expect("the bug is detected");
+    assert_eq!(violated_invariant(&found, None), None, "seed {}", found.seed);
+}
+
 /// The machine is back within its lease, so its earlier acknowledgements still count. The script makes that likely, but
 /// a request is misrouted in only about one run in seven, so many seeds are tried.
 #[test]

@@ -36,7 +36,12 @@ impl World {
             Fault::ServerRollback(server) => _ = self.disk_snapshots.insert(index, self.snapshot_server(*server)),
             Fault::NodeRollback(node) => _ = self.disk_snapshots.insert(index, self.snapshot_node(*node)),
             Fault::Skew(server, by) => self.servers[*server].skew = *by,
-            Fault::Cut(..) | Fault::Isolate(_) | Fault::Loss(_) | Fault::Slow(_) | Fault::SlowDisk(..) => {}
+            Fault::Stall(_)
+            | Fault::Cut(..)
+            | Fault::Isolate(_)
+            | Fault::Loss(_)
+            | Fault::Slow(_)
+            | Fault::SlowDisk(..) => {}
         }
         self.faults.insert(index, fault);
     }
@@ -65,6 +70,7 @@ impl World {
                 }
             }
             Fault::Skew(server, _) => self.servers[server].skew = 0,
+            Fault::Stall(_) => self.resume_servers(),
             Fault::Cut(..) | Fault::Isolate(_) | Fault::Loss(_) | Fault::Slow(_) | Fault::SlowDisk(..) => {}
         }
     }

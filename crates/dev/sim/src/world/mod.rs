@@ -10,6 +10,7 @@ pub mod net;
 pub mod node;
 pub mod raft;
 pub mod server;
+mod stalls;
 pub mod trace;
 
 use std::cmp::Reverse;
@@ -128,6 +129,8 @@ pub struct World {
     pub(crate) faults: BTreeMap<usize, crate::script::Fault>,
     /// The snapshots that active faults restore when they end.
     pub(crate) disk_snapshots: BTreeMap<usize, disks::DiskSnapshot>,
+    /// The events of stalled servers, oldest first.
+    deferred: Vec<stalls::Deferred>,
     pub(crate) healed: bool,
     pub(crate) check: Checker,
     pub(crate) trace: Trace,
@@ -153,6 +156,7 @@ impl World {
             tasks: BTreeMap::new(),
             faults: BTreeMap::new(),
             disk_snapshots: BTreeMap::new(),
+            deferred: Vec::new(),
             healed: false,
             check: Checker::default(),
             trace,
@@ -198,8 +202,10 @@ impl World {
             return false;
         };
         self.now = next.at;
-        self.trace.event(self.now, &next.event);
-        self.dispatch(*next.event);
+        if let Some(event) = self.unless_stalled(*next.event) {
+            self.trace.event(self.now, &event);
+            self.dispatch(event);
+        }
         true
     }
 
@@ -287,6 +293,7 @@ impl World {
             Fault::ServerDown(_)
             | Fault::NodeDown(_)
             | Fault::AgentDown(_)
+            | Fault::Stall(_)
             | Fault::Loss(_)
             | Fault::Slow(_)
             | Fault::SlowDisk(..)

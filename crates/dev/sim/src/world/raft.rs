@@ -159,7 +159,7 @@ impl World {
             let follows_leader = *other != candidate && self.now < voter.leader_seen_at + LEASE_MS;
             let leads = voter.progress.is_some() && voter.holds_lease(*other, self.now);
             let is_complete = last(&voter.log).max(voter.vote_floor) <= own;
-            voter.up && !voter.is_recovering && !follows_leader && !leads && is_complete
+            voter.up && !self.is_stalled(*other) && !voter.is_recovering && !follows_leader && !leads && is_complete
         };
         let voters: Vec<usize> = (0..SERVERS)
             .filter(|voter| reachable(voter) && grants_vote(voter))
@@ -379,7 +379,7 @@ impl World {
     /// Returns whether a server may serve linearizable reads: a majority confirms that no later term has started.
     pub(crate) fn can_serve_reads(&self, server: usize) -> bool {
         let machine = &self.servers[server];
-        let Some(progress) = &machine.progress else {
+        let Some(progress) = machine.progress.as_ref().filter(|_| !self.is_stalled(server)) else {
             return false;
         };
         let agrees = |other: &usize| {
@@ -388,6 +388,7 @@ impl World {
             let other_server = &self.servers[*other];
             *other == server
                 || (other_server.up
+                    && !self.is_stalled(*other)
                     && !other_server.is_recovering
                     && other_server.term <= machine.term
                     && !self.is_cut(here, there)

@@ -12,7 +12,7 @@ use gantry_model::spec::Mode;
 use gantry_model::{ApiError, Name, NodeId, ServiceId, Timestamp};
 use gantry_proto::api::{Headroom, NodeRemovalImpact, PlanReply, PlanRequest, PlannedPlacement, PlannedVolumeMove};
 use gantry_reconcile::{Acks, View, reconcile, waiting_gangs};
-use gantry_scheduler::{Request, SchedulerCache};
+use gantry_scheduler::{Disruptions, Request, SchedulerCache};
 use gantry_state::{Object, Op, State, Transaction};
 
 use super::{applications, explain, messages, plan_room, volume_moves};
@@ -113,7 +113,7 @@ impl DryRun {
         let services: Vec<ServiceId> = state.services_in(namespace).map(|service| service.id).collect();
         for mut gang in waiting_gangs(&state, &services) {
             gang.collect_requests(&view);
-            let plan = gang.decide(&view, &mut self.fleet);
+            let plan = gang.decide(&view, &mut self.fleet, &Disruptions::default());
             let mut ops = plan.stops;
             for decision in plan.decisions {
                 let Some(replica) = state.replica(decision.replica) else {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_auth::{Scope, resource, verb};
 use gantry_model::{NodeId, ReplicaId, Timestamp};
 use gantry_proto::api::PlannedMove;
-use gantry_scheduler::{Move, Request, SchedulerCache, StoredResidents};
+use gantry_scheduler::{Disruptions, Move, Request, SchedulerCache, StoredResidents};
 use gantry_state::State;
 
 use super::explain::node_name;
@@ -31,6 +31,7 @@ pub(super) fn plan(state: &State, cache: &SchedulerCache, pending: &[&Request], 
         return room;
     }
     let mut cache = cache.clone();
+    let mut disruptions = Disruptions::default();
     let mut residents = StoredResidents::new(state);
     let mut without_room = BTreeSet::new();
     for &request in pending {
@@ -38,7 +39,7 @@ pub(super) fn plan(state: &State, cache: &SchedulerCache, pending: &[&Request], 
             continue;
         }
         // The leader preempts first, and then needs no move.
-        if cache.preempt(state, request, now).is_some() {
+        if cache.preempt(state, &mut disruptions, request, now).is_some() {
             without_room.insert(request.service);
             continue;
         }

@@ -3,7 +3,7 @@
 //! **Invariant:** a replica is retired at most once per plan, and never placed in the plan that retires it.
 
 use std::borrow::Cow;
-use std::cell::{LazyCell, OnceCell};
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -16,10 +16,9 @@ use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::spec::{Mode, ServiceSpec};
 use gantry_model::volume_move::VolumeMove;
 use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId, Timestamp};
-use gantry_scheduler::{Request, Tenant, eligible};
+use gantry_scheduler::{BudgetStatus, Disruption, Disruptions, Request, Stop, Tenant, eligible};
 use gantry_state::{Key, NewEvent, Object, Op, Precondition};
 
-use crate::budget::{self, Budget, Disruption};
 use crate::by_slot::ReplicasBySlot;
 use crate::desired::was_scaled_in;
 use crate::initializer::{Initialization, initialization};
@@ -28,7 +27,8 @@ use crate::plan::{HISTORY_PER_SLOT, ServicePlan, View};
 use crate::resource_quotas::{Allowance, Refusal, check_required, lock_quota};
 use crate::revisions::{LABEL_FOREIGN, runnable_revisions};
 use crate::{
-    copies, depends, exclusive, pod_claims, predecessor, scheduling_gates, sleep, strategy, volumes, writable_layers,
+    budget, copies, depends, exclusive, pod_claims, predecessor, scheduling_gates, sleep, strategy, volumes,
+    writable_layers,
 };
 
 /// Interval between checks of a disputed volume. A report of any node may end the dispute.
@@ -64,14 +64,11 @@ pub(crate) struct PlanBuilder<'a> {
     pub(crate) is_waking: bool,
     /// The modified service record, if any.
     changed: Option<Service>,
-    /// The status of the service's disruption budget for an update, if it has one.
-    pub(crate) budget: Option<Budget>,
-    /// The same for all other disruptions. It may read the replicas of other services, so it is computed on first use.
-    eviction_budget: OnceCell<Option<Budget>>,
-    /// The cache of [`budget::protects_unready`].
-    is_budget_unmet: OnceCell<bool>,
-    /// Disruptions that this plan has charged to the budget.
-    disrupted: u32,
+    /// The disruption that an update of the service is.
+    pub(crate) update: Disruption,
+    /// The status of the service's disruption budget for an update before this plan, if it has one.
+    pub(crate) budget: Option<BudgetStatus>,
+    disruptions: &'a mut Disruptions,
     /// By revision, the nodes that rejected replicas of the service, each with its latest rejected replica.
     rejected: BTreeMap<u32, BTreeMap<NodeId, ReplicaId>>,
     /// The room for new replicas. It may read the whole namespace, so it is computed on first use.
@@ -97,6 +94,7 @@ impl<'a> PlanBuilder<'a> {
         view: &'a View<'a>,
         service: &'a Service,
         by_slot: &'a ReplicasBySlot<'a>,
+        disruptions: &'a mut Disruptions,
         ids: &'a mut dyn FnMut() -> ReplicaId,
     ) -> Self {
         let rejected = rejected(by_slot);
@@ -112,6 +110,7 @@ impl<'a> PlanBuilder<'a> {
         let is_waking = waking.is_some();
         let (delay, wake_at) = disputed.or(waking).unzip();
         let gate = depends::gate(view.state, service).or(delay).map(Arc::new);
+        let update = budget::update_of(view.state, service);
         Self {
             tenant: Tenant::of(view.state, &service.namespace),
             view,
@@ -121,10 +120,9 @@ impl<'a> PlanBuilder<'a> {
             gate,
             is_waking,
             changed: None,
-            budget: Budget::for_update(view.state, service),
-            eviction_budget: OnceCell::new(),
-            is_budget_unmet: OnceCell::new(),
-            disrupted: 0,
+            update,
+            budget: disruptions.own_status(view.state, service, update),
+            disruptions,
             rejected,
             allowance: None,
             retired: BTreeSet::new(),
@@ -353,43 +351,12 @@ impl<'a> PlanBuilder<'a> {
         extra
     }
 
-    /// Returns the number of further disruptions allowed, or `None` if there is no budget.
-    pub(crate) fn budget_left(&self) -> Option<u32> {
-        self.budget
-            .map(|budget| budget.remaining().saturating_sub(self.disrupted))
-    }
-
-    /// Whether a replica may be taken out of service before its successor serves. If so, charges the budget.
-    pub(crate) fn may_disrupt(&mut self, replica: &Replica, disruption: Disruption) -> bool {
-        let state = self.view.state;
-        let is_other_serving =
-            |other: &&&Replica| other.id != replica.id && budget::serves(state, other) && !self.is_retired(other);
-        let others = self.slot(replica.slot).iter();
-        let is_counted = budget::serves(state, replica)
-            || budget::protects_unready(state, self.service, replica, &self.is_budget_unmet);
-        if !is_counted || self.is_retired(replica) || others.filter(is_other_serving).count() > 0 {
-            return true;
-        }
-        if disruption == Disruption::Eviction && state.is_outside_shared_budgets(self.service, replica) {
-            return true;
-        }
-        let budget = match disruption {
-            Disruption::Update => self.budget,
-            Disruption::Eviction => *self.eviction_budget.get_or_init(|| Budget::of(state, self.service)),
-        };
-        match budget.map(|budget| budget.remaining().saturating_sub(self.disrupted)) {
-            None => true,
-            Some(0) => {
-                if !self.service.spec.placement.shared_budgets.is_empty() {
-                    self.requeue_at(self.view.now.after(BUDGET_RECHECK_INTERVAL));
-                }
-                false
-            }
-            Some(_) => {
-                self.disrupted += 1;
-                true
-            }
-        }
+    /// Returns the number of further slots that an update may stop, or `None` if there is no budget.
+    pub(crate) fn budget_left(&mut self) -> Option<u32> {
+        let status = self
+            .disruptions
+            .own_status(self.view.state, self.service, self.update)?;
+        Some(status.remaining())
     }
 
     /// Returns the creation time for a new replica of the slot: now, but after its predecessors and not before its
@@ -402,13 +369,44 @@ impl<'a> PlanBuilder<'a> {
         self.view.now.max(after).max(begun.unwrap_or_default())
     }
 
-    /// Takes a replica out of service: drained first if it may have traffic.
-    pub(crate) fn retire(&mut self, replica: &Replica, reason: impl Into<StopReason>, disposition: Disposition) {
+    /// Takes a replica out of service before its successor serves, if its disruption budgets allow that. Returns whether they do.
+    pub(crate) fn stop_within_budget(
+        &mut self,
+        replica: &Replica,
+        disruption: Disruption,
+        reason: &StopReason,
+    ) -> bool {
+        match self.disruptions.request_stop(self.view.state, replica, disruption) {
+            Ok(stop) => {
+                self.retire(replica, stop, reason.clone(), Disposition::Stop);
+                true
+            }
+            Err(_) => {
+                if !self.service.spec.placement.shared_budgets.is_empty() {
+                    self.requeue_at(self.view.now.after(BUDGET_RECHECK_INTERVAL));
+                }
+                false
+            }
+        }
+    }
+
+    /// Takes a replica out of service regardless of its budgets, because a user has asked for that or its work has ended.
+    pub(crate) fn force_stop(&mut self, replica: &Replica, reason: impl Into<StopReason>, disposition: Disposition) {
+        self.retire(replica, Stop::forced(replica.id), reason.into(), disposition);
+    }
+
+    /// Stops a replica that its slot does not need: it does not serve, or another one does.
+    pub(crate) fn stop_redundant(&mut self, replica: &Replica, reason: impl Into<StopReason>) {
+        self.force_stop(replica, reason, Disposition::Stop);
+    }
+
+    /// Carries out a stop. The replica is drained first if it may have traffic.
+    fn retire(&mut self, replica: &Replica, stop: Stop, reason: StopReason, disposition: Disposition) {
         // Other nodes may not have learned yet that a shutdown has made the replica unready.
         let is_leaving = replica.is_active() && replica.observed.is_interrupted_by_shutdown();
         // A replica that is unhealthy is in the routes while no other is ready.
         if replica.is_endpoint() || is_leaving || crate::unhealthy::is_kept_unhealthy(self.view.state, replica) {
-            self.set_desired(replica, Desired::Drain, reason);
+            self.set_desired(replica, stop, Desired::Drain, reason);
         } else {
             self.terminate(replica, reason, disposition);
         }
@@ -419,36 +417,33 @@ impl<'a> PlanBuilder<'a> {
         if replica.node.is_none() {
             return self.delete_replica(replica);
         }
-        match disposition {
-            Disposition::Stop => self.set_desired(replica, Desired::Stop, reason),
-            Disposition::Remove => self.set_desired(replica, Desired::Remove, reason),
-        }
+        let desired = match disposition {
+            Disposition::Stop => Desired::Stop,
+            Disposition::Remove => Desired::Remove,
+        };
+        self.set_desired(replica, Stop::forced(replica.id), desired, reason.into());
     }
 
-    fn set_desired(&mut self, replica: &Replica, desired: Desired, reason: impl Into<StopReason>) {
+    fn set_desired(&mut self, replica: &Replica, stop: Stop, desired: Desired, reason: StopReason) {
         let desired = replica.allowed(desired);
-        if replica.desired < desired && self.retired.insert(replica.id) {
-            // The replica may be released concurrently, and must then keep running.
-            if replica.is_active() && self.service.metadata.selector.is_some() {
-                self.require_unchanged_metadata(replica);
-            }
-            let replica = replica.id;
-            let reason = reason.into();
-            let op = match self.down_since(replica).filter(|_| desired > Desired::Drain) {
-                Some(down_since) => Op::EvictUnreachable {
-                    replica,
-                    desired,
-                    reason,
-                    down_since,
-                },
-                None => Op::SetDesiredState {
-                    replica,
-                    desired,
-                    reason,
-                },
-            };
-            self.push(op);
+        if replica.desired >= desired || !self.retired.insert(replica.id) {
+            return;
         }
+        self.disruptions.note_stopped(self.view.state, replica);
+        // The replica may be released concurrently, and must then keep running.
+        if replica.is_active() && self.service.metadata.selector.is_some() {
+            self.require_unchanged_metadata(replica);
+        }
+        let op = match self.down_since(replica.id).filter(|_| desired > Desired::Drain) {
+            Some(down_since) => Op::EvictUnreachable {
+                replica: replica.id,
+                desired,
+                reason,
+                down_since,
+            },
+            None => stop.into_op(desired, reason),
+        };
+        self.push(op);
     }
 
     /// Returns when the replica's node went down, or `None` if it is up or was removed.
@@ -460,7 +455,12 @@ impl<'a> PlanBuilder<'a> {
 
     /// Marks a replica as lost with its node, and as stopped: the machine may rejoin and would otherwise start it.
     pub(crate) fn mark_lost(&mut self, replica: &Replica, message: String) {
-        self.set_desired(replica, Desired::Stop, message.as_str());
+        self.set_desired(
+            replica,
+            Stop::forced(replica.id),
+            Desired::Stop,
+            message.as_str().into(),
+        );
         let observed = Observed {
             phase: Phase::Lost,
             sequence: replica.observed.sequence.saturating_add(1),

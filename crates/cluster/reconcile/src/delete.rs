@@ -57,7 +57,7 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
             if !must_drain {
                 builder.terminate(replica, reason, disposition);
             } else if replica.desired != Desired::Drain || drain::complete(builder, replica) {
-                builder.retire(replica, reason, disposition);
+                builder.force_stop(replica, reason, disposition);
             }
         }
     }

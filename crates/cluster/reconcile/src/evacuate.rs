@@ -5,7 +5,7 @@ use gantry_model::phase::{Desired, StateReason};
 use gantry_model::{Hint, NodeId, ReplicaId, hint, plural};
 use gantry_state::State;
 
-use crate::budget::exhausted_for_evictions;
+use crate::budget::eviction_blocker;
 use crate::names::display_name;
 use crate::{csi_placement, drained_volumes, global, moves, remedies, turns, volumes};
 
@@ -115,7 +115,7 @@ fn waits_for(state: &State, replica: &Replica) -> (String, Hint) {
             Hint::default(),
         ),
         Some(next) if next.desired == Desired::Run => (successor(state, next), hint(next)),
-        Some(_) | None => match (exhausted_for_evictions(state, service), replica.slot) {
+        Some(_) | None => match (eviction_blocker(state, replica), replica.slot) {
             (Some(budget), _) if service.spec.mode.is_job() => {
                 let hint =
                     "wait until it has completed, or give its PodDisruptionBudget a lower number as minAvailable";

@@ -5,9 +5,9 @@
 use gantry_model::event::EventKind;
 use gantry_model::object::{Replica, StopCause, StopReason};
 use gantry_model::phase::{Desired, Phase};
+use gantry_scheduler::Disruption;
 
-use crate::budget::Disruption;
-use crate::builder::{Disposition, PlanBuilder};
+use crate::builder::PlanBuilder;
 use crate::placement_status::{device_eviction, node_is_live, taint_eviction};
 
 /// Carries out the `NoExecute` taints that are due, and requeues the service for the others. The successor of a pinned replica waits for
@@ -62,11 +62,12 @@ fn evict_tainted(builder: &mut PlanBuilder<'_>, replica: &Replica) -> Option<Sto
     }
     let is_pinned = spec.behavior.evicts_pinned_replicas() && replica.slot.index().is_some() && spec.is_pinned();
     let cannot_move = is_pinned || builder.service.metadata.single_replica.is_some() || builder.service.is_orphan();
-    if !cannot_move || !node_is_live(builder.view, replica) || !builder.may_disrupt(replica, Disruption::Eviction) {
+    if !cannot_move || !node_is_live(builder.view, replica) {
         return None;
     }
-    builder.retire(replica, &reason, Disposition::Stop);
-    Some(reason)
+    builder
+        .stop_within_budget(replica, Disruption::Eviction, &reason)
+        .then_some(reason)
 }
 
 /// Stops a single replica if its node is being deleted, and returns the reason. Its pod cannot change its node.
@@ -77,10 +78,11 @@ fn evict_from_deleted_node(builder: &mut PlanBuilder<'_>, replica: &Replica) -> 
         .node(replica.node.filter(|_| replica.desired == Desired::Run)?)?;
     let is_latest = builder.slot(replica.slot).last()?.id == replica.id;
     let is_deleted = node.metadata.deleted_at.is_some() && node_is_live(builder.view, replica);
-    if !is_deleted || !is_latest || !builder.may_disrupt(replica, Disruption::Eviction) {
+    if !is_deleted || !is_latest {
         return None;
     }
     let reason = StopReason::new(StopCause::Evicted, format!("node {} is deleted", node.name));
-    builder.retire(replica, &reason, Disposition::Stop);
-    Some(reason)
+    builder
+        .stop_within_budget(replica, Disruption::Eviction, &reason)
+        .then_some(reason)
 }

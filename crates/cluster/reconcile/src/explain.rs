@@ -398,15 +398,14 @@ fn volume_data_note(replica: &Replica) -> Option<&NodeRejection> {
 
 /// Describes an exhausted disruption budget while replicas are being replaced by a rollout or a node drain.
 fn exhausted_budget(state: &State, service: &Service) -> Option<String> {
-    let drains = |replica: &Replica| {
-        let node = replica.node.and_then(|node| state.node(node));
-        replica.is_active() && node.is_some_and(|node| node.availability == Availability::Drain)
-    };
-    match service.rollout.as_deref().is_some_and(Rollout::is_running) {
-        true => budget::Budget::for_update(state, service)?.exhausted(),
-        false if state.replicas_of(service.id).any(drains) => budget::exhausted_for_evictions(state, service),
-        false => None,
+    if service.rollout.as_deref().is_some_and(Rollout::is_running) {
+        return budget::update_blocker(state, service);
     }
+    let drained = state.replicas_of(service.id).filter(|replica| {
+        let node = replica.node.and_then(|node| state.node(node));
+        node.is_some_and(|node| node.availability == Availability::Drain)
+    });
+    budget::first_eviction_blocker(state, drained)
 }
 
 /// Describes the autoscaling bounds and the last scaling event.

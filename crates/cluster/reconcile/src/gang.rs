@@ -21,7 +21,7 @@ use gantry_model::explain::{Blocker, Explanation, WaitReason};
 use gantry_model::object::{Replica, Service, StopCause};
 use gantry_model::spec::GANG_REPLICAS_MAX;
 use gantry_model::{DurationMs, ReplicaId, ServiceId, Timestamp, plural};
-use gantry_scheduler::{Decision, GangRoom, Request, SchedulerCache};
+use gantry_scheduler::{Decision, Disruptions, GangRoom, Request, RoomMeans, SchedulerCache};
 use gantry_state::{Key, Op, Precondition, State};
 
 use crate::gang_slots::GangSlots;
@@ -57,7 +57,7 @@ pub struct GangPlan {
     pub room: Option<GangRoom>,
     /// The operations that stop other incomplete gangs, which `room` depends on.
     pub stops: Vec<Op>,
-    /// The services of those gangs and of their disruption budgets. No other change of them may share a transaction with `stops`.
+    /// The services of those gangs. No other change of them may share a transaction with `stops`.
     pub disrupted: BTreeSet<ServiceId>,
     /// When to decide again if nothing changes earlier.
     pub wake_at: Option<Timestamp>,
@@ -68,6 +68,23 @@ pub struct GangPlan {
 struct Group {
     requests: Vec<Request>,
     needed: usize,
+}
+
+/// The inputs of a search for future room.
+#[derive(Clone, Copy)]
+struct Search<'a> {
+    view: &'a View<'a>,
+    cache: &'a SchedulerCache,
+    disruptions: &'a Disruptions,
+}
+
+impl Search<'_> {
+    /// Returns where `needed` of the requests fit once the terminating replicas have exited, and those that they may preempt.
+    fn room_by_preemption(self, requests: &[Request], needed: usize) -> Option<GangRoom> {
+        let means = RoomMeans::Preemption(self.disruptions);
+        self.cache
+            .find_gang_room(self.view.state, requests, needed, means, self.view.now)
+    }
 }
 
 /// Returns the waiting gangs of these services: by priority, then those that already run, then the longest waiting.
@@ -137,7 +154,8 @@ impl WaitingGang<'_> {
     }
 
     /// Decides about the [collected](Self::collect_requests) requests. It places at most one group, so call it again after a placement.
-    pub fn decide(&self, view: &View<'_>, cache: &mut SchedulerCache) -> GangPlan {
+    /// Its stops and preemptions are within `disruptions`, to which the caller adds those that it writes.
+    pub fn decide(&self, view: &View<'_>, cache: &mut SchedulerCache, disruptions: &Disruptions) -> GangPlan {
         let mut plan = GangPlan::default();
         for group in self.groups().iter().filter(|group| !group.requests.is_empty()) {
             if group.requests.len() < group.needed {
@@ -153,7 +171,12 @@ impl WaitingGang<'_> {
                     .extend(refuse(group, &self.explain_shortage(group, &decisions))),
             }
             if plan.room.is_none() {
-                self.find_room(view, cache, group, &mut plan);
+                let search = Search {
+                    view,
+                    cache,
+                    disruptions,
+                };
+                self.find_room(search, group, &mut plan);
             }
             if !plan.stops.is_empty() {
                 break;
@@ -230,17 +253,18 @@ impl WaitingGang<'_> {
     }
 
     /// Looks for future room for a group that does not fit.
-    fn find_room(&self, view: &View<'_>, cache: &SchedulerCache, group: &Group, plan: &mut GangPlan) {
+    fn find_room(&self, search: Search<'_>, group: &Group, plan: &mut GangPlan) {
+        let Search { view, cache, .. } = search;
         let deadline = self.repair_deadline(view, group);
         let is_overdue = deadline.is_some_and(|deadline| deadline <= view.now);
         plan.wake_at = plan.wake_at.or(deadline.filter(|_| !is_overdue));
         if is_overdue || group.requests.iter().any(|request| cache.outranks_any(request)) {
-            plan.room = cache.find_gang_room(view.state, &group.requests, group.needed.max(1), &[], view.now);
+            plan.room = search.room_by_preemption(&group.requests, group.needed.max(1));
         }
         if is_overdue && plan.room.is_none() {
             // Nothing else queues this gang when another becomes overdue.
             plan.wake_at = Some(view.now.after(GANG_REPAIR_TIMEOUT));
-            self.break_deadlock(view, cache, group, plan);
+            self.break_deadlock(search, group, plan);
         }
         // Another gang would have been stopped in vain if other pending replicas took the room.
         if is_overdue && let Some(room) = &mut plan.room {

@@ -10,8 +10,8 @@ use std::cmp::Reverse;
 
 use gantry_model::object::{Node, Replica, Rollout, RolloutState, Slot};
 use gantry_model::spec::{Mode, UpdateOrder};
+use gantry_scheduler::Disruption;
 
-use crate::budget::Disruption;
 use crate::builder::{Disposition, PlanBuilder};
 use crate::job_results::JobResults;
 use crate::job_slot::{job_verdict, occupies};
@@ -52,7 +52,7 @@ fn stop_surplus(builder: &mut PlanBuilder<'_>) {
     let mut active: Vec<&Replica> = active.collect();
     active.sort_by_key(|replica| (Reverse(replica.observed.phase), replica.created_at, replica.slot));
     for replica in active.into_iter().skip(parallelism as usize) {
-        builder.retire(replica, "the parallelism was lowered", Disposition::Stop);
+        builder.force_stop(replica, "the parallelism was lowered", Disposition::Stop);
     }
 }
 
@@ -95,16 +95,14 @@ pub(crate) fn stop_misplaced(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlot
         }
         if !builder.service.is_current(replica.revision) {
             if !builder.service.spec.image_pull.pending {
-                builder.retire(replica, "replaced by a new revision of the job", Disposition::Stop);
+                builder.force_stop(replica, "replaced by a new revision of the job", Disposition::Stop);
             }
             continue;
         }
         match placement_status(builder, replica) {
             PlacementStatus::Valid => {}
             PlacementStatus::MustMigrate(reason) => {
-                if builder.may_disrupt(replica, Disruption::Eviction) {
-                    builder.retire(replica, &reason, Disposition::Stop);
-                }
+                builder.stop_within_budget(replica, Disruption::Eviction, &reason);
             }
             PlacementStatus::Unreachable(reason) if elsewhere && !builder.is_pinned(replica.slot, replica.revision) => {
                 builder.terminate(replica, &reason, Disposition::Stop)

@@ -224,7 +224,7 @@ fn stop_all(builder: &mut PlanBuilder<'_>, ended: &JobOutcome) {
     for replica in builder.replicas() {
         let is_exhausted = replica.desired == Desired::Run && replica.observed.phase == Phase::Failed;
         if replica.is_active() || (stops_exhausted && is_exhausted) {
-            builder.retire(replica, &reason, Disposition::Stop);
+            builder.force_stop(replica, &reason, Disposition::Stop);
         }
     }
 }

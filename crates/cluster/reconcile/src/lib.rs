@@ -121,7 +121,7 @@ pub use autoscale::{
 };
 pub use backoff::{BACKOFF_FIRST, BACKOFF_MAX};
 pub use blocker::blocked;
-pub use budget::{disrupted_budget_members, drain_blocker, eviction_blocker};
+pub use budget::{drain_blocker, eviction_blocker};
 pub use calendar::{latest_run, local_time, next_run, time_zone};
 pub use convergence::{ServiceProgress, converged};
 pub use cron::{CronRun, cron_run, run_name};
@@ -153,7 +153,7 @@ pub use resource_quotas::{
 pub use retry::{Retry, completed, retry};
 pub use revisions::runnable_revisions;
 pub use rollback::{rollback_to, rollback_warning};
-pub use service::{reconcile, request_for};
+pub use service::{reconcile, reconcile_in_pass, request_for};
 pub use sleep::{reason_to_be_awake, scheduled_awake};
 pub use status::{Assessment, assess};
 pub use strategy::available_at;

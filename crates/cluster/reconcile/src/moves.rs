@@ -8,9 +8,9 @@ use gantry_model::object::{NodeStatus, Replica, Service, Slot, VolumeRecord};
 use gantry_model::phase::Desired;
 use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
 use gantry_model::{ByteSize, DurationMs, NodeId, ServiceId};
+use gantry_scheduler::{Disruption, Disruptions, has_budget};
 use gantry_state::State;
 
-use crate::budget::Budget;
 use crate::desired::wanted;
 pub use crate::drained_volumes::DrainedVolume;
 pub use crate::move_error::{MoveError, TargetProblem};
@@ -47,13 +47,17 @@ pub fn stop_blocker(state: &State, record: &VolumeMove) -> Option<String> {
 /// Like [`stop_blocker`], for a move of these volumes that has not been started.
 #[must_use]
 pub fn users_blocker(state: &State, node: NodeId, keys: &BTreeSet<String>) -> Option<String> {
-    let users = users(state, node, keys);
-    users.iter().find_map(|replica| {
+    // All users stop together, so each is charged before the next is checked.
+    let mut disruptions = Disruptions::default();
+    users(state, node, keys).into_iter().find_map(|replica| {
         let service = state.service(replica.service)?;
         if service.spec.mode.is_job() {
             return Some(format!("waiting for {} to end", replica.object()));
         }
-        let budget = budget::exceeded_by(state, service, &users)?;
+        let budget = disruptions
+            .request_stop(state, replica, Disruption::Eviction)
+            .err()?
+            .status;
         Some(format!(
             "waiting for the disruption budget of {}, which {budget}",
             service.object()
@@ -74,7 +78,7 @@ pub fn preceding_move<'a>(state: &'a State, record: &VolumeMove) -> Option<&'a V
     services
         .into_iter()
         .filter_map(|id| state.service(id))
-        .filter(|service| Budget::of(state, service).is_none())
+        .filter(|service| !has_budget(service))
         .flat_map(|service| disrupting_moves(state, service))
         .max_by_key(|other| other.phase_since)
 }

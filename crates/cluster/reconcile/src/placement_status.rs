@@ -2,12 +2,11 @@
 
 use gantry_model::object::{Availability, Node, NodeStatus, Replica, StopCause, StopReason};
 use gantry_model::spec::{ServiceSpec, TaintEffect};
-use gantry_model::volume_move::{Origin, VolumeMove};
+use gantry_model::volume_move::Origin;
 use gantry_model::{DurationMs, Timestamp};
-use gantry_scheduler::{eligible, may_stay};
+use gantry_scheduler::{Disruption, eligible, may_stay};
 use gantry_state::Key;
 
-use crate::budget::Disruption;
 use crate::builder::{Disposition, PlanBuilder};
 use crate::plan::View;
 use crate::{csi_placement, volumes};
@@ -140,23 +139,20 @@ pub(crate) fn stop_for_moves(builder: &mut PlanBuilder<'_>) {
         let holding = builder.holding_move(replica);
         if let Some(record) = holding.filter(|volume_move| replica.node == Some(volume_move.transfer.source))
             && node_is_live(builder.view, replica)
-            && builder.may_disrupt(replica, disruption_by(record))
         {
             let reason = match record.transfer.origin {
                 Origin::Source => format!("move of {}", record.transfer),
                 Origin::Standby | Origin::Backup | Origin::Adopted => format!("replacement of {}", record.transfer),
             };
             let reason = StopReason::new(StopCause::VolumeMoved, reason);
-            builder.retire(replica, reason, Disposition::Stop);
+            // A replica whose data is lost is outdated, so a budget of zero does not keep it running.
+            let disruption = if record.transfer.is_failover() {
+                builder.update
+            } else {
+                Disruption::Eviction
+            };
+            builder.stop_within_budget(replica, disruption, &reason);
         }
-    }
-}
-
-/// A replica whose data is lost is outdated, so a budget of zero does not keep it running.
-fn disruption_by(record: &VolumeMove) -> Disruption {
-    match record.transfer.is_failover() {
-        true => Disruption::Update,
-        false => Disruption::Eviction,
     }
 }
 

@@ -13,11 +13,12 @@
 //! 3. Alpha reports the image as ready. The rollout stops `db.1`, and the scheduler prefers alpha for the successor.
 //! 4. The successor is placed, and keeps the image on the node from now on. The preparation is removed.
 
-use gantry_model::object::{Availability, Preparation, Replica, Rollout};
+use gantry_model::object::{Availability, Preparation, Replica, Rollout, StopReason};
 use gantry_model::spec::ServiceSpec;
+use gantry_scheduler::Disruption;
 use gantry_state::Op;
 
-use crate::budget::{self, Disruption};
+use crate::budget;
 use crate::builder::PlanBuilder;
 use crate::placement_status::node_is_live;
 use crate::plan::DesiredSlots;
@@ -38,13 +39,19 @@ pub(crate) fn advance(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
     }
 }
 
-/// Whether a replica may stop before its successor serves. If so, charges the disruption budget.
-pub(crate) fn may_stop_first(builder: &mut PlanBuilder<'_>, replica: &Replica, disruption: Disruption) -> bool {
+/// Stops a replica before its successor serves, once the images are prepared, its turn has come and its budgets allow it. Returns whether
+/// it does.
+pub(crate) fn stop_first(
+    builder: &mut PlanBuilder<'_>,
+    replica: &Replica,
+    disruption: Disruption,
+    reason: &StopReason,
+) -> bool {
     let waits = replica.is_endpoint() && builder.unprepared.contains(&replica.slot);
     if waits || (disruption == Disruption::Eviction && waits_for_turn(builder, replica)) {
         return false;
     }
-    builder.may_disrupt(replica, disruption)
+    builder.stop_within_budget(replica, disruption, reason)
 }
 
 /// Returns the revision of the successor of an active replica, if that is going to need another image or node.

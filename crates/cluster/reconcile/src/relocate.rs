@@ -12,7 +12,7 @@ use gantry_model::object::{RelocationCause, Replica};
 use gantry_model::phase::{Desired, Phase};
 use gantry_state::{Op, State};
 
-use crate::builder::{Disposition, PlanBuilder};
+use crate::builder::PlanBuilder;
 use crate::placement_status::{PlacementStatus, node_placement_status};
 use crate::plan::{Goal, HISTORY_PER_SLOT};
 
@@ -81,7 +81,7 @@ pub(crate) fn cancel_failed(builder: &mut PlanBuilder<'_>, replicas: &[&Replica]
     }
     // One that has exited is stopped too, or it would count as the end of its slot.
     for successor in successors {
-        builder.retire(successor, "relocation cancelled", Disposition::Stop);
+        builder.stop_redundant(successor, "relocation cancelled");
     }
     builder.push(Op::Relocate {
         replica: old.id,

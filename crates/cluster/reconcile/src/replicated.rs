@@ -49,7 +49,7 @@ pub(crate) fn scale_in(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
         }
         let disposition = reap::disposition(builder, replica, wanted);
         if replica.is_active() {
-            builder.retire(replica, reason, disposition);
+            builder.force_stop(replica, reason, disposition);
         } else if replica.desired != Desired::Drain {
             builder.terminate(replica, reason, disposition);
         }

@@ -284,7 +284,8 @@ fn schedule(
     };
     let most = stage::remaining_quota(rollout, config, slots).min(size);
     let next = next_batch(slots, most, stateful::is_ordered(builder.service));
-    let mut batch = within_budget(builder, &next, slots, overlap::order(builder, config, slots.len()));
+    let order = overlap::order(builder, config, slots.len());
+    let mut batch = within_budget(builder, &next, slots, order);
     batch.retain(|slot| fence::unfenced(builder, *slot).is_none());
     if batch.is_empty() && !next.is_empty() {
         wait_or_pause(builder, rollout, config, &next);
@@ -391,7 +392,7 @@ fn next_batch(slots: &[(Slot, SlotProgress)], most: usize, highest_first: bool) 
 
 /// Returns the slots of `next` that the disruption budget allows. Non-serving and start-first slots cost nothing.
 fn within_budget(
-    builder: &PlanBuilder<'_>,
+    builder: &mut PlanBuilder<'_>,
     next: &[Slot],
     slots: &[(Slot, SlotProgress)],
     order: UpdateOrder,
@@ -424,7 +425,7 @@ fn wait_or_pause(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout, config: &
         return;
     }
     let unfenced = next.iter().find_map(|slot| fence::unfenced(builder, *slot));
-    let why = unfenced.or_else(|| builder.budget?.exhausted());
+    let why = unfenced.or_else(|| budget::describe_exhausted(builder.budget?));
     rollout.message = why.unwrap_or_else(|| "its disruption budget allows no disruption".to_string());
     rollout.state = RolloutState::Paused;
     rollout.ended_at = Some(builder.view.now);

@@ -3,7 +3,7 @@
 use gantry_model::object::Replica;
 use gantry_model::spec::Mode;
 use gantry_model::{DurationMs, ReplicaId, ServiceId, Timestamp};
-use gantry_scheduler::Request;
+use gantry_scheduler::{Disruptions, Request};
 use gantry_state::{Op, State};
 
 use crate::builder::PlanBuilder;
@@ -23,11 +23,21 @@ const ADOPTION_RECHECK_INTERVAL: DurationMs = DurationMs::secs(1);
 /// Call it again after any change to the service, its replicas, its dependencies (see [`crate::dependants`]) or its
 /// nodes, after new acknowledgements while a replica is draining, and at `wake_at`.
 pub fn reconcile(view: &View<'_>, service: ServiceId, ids: &mut dyn FnMut() -> ReplicaId) -> ServicePlan {
+    reconcile_in_pass(view, &mut Disruptions::default(), service, ids)
+}
+
+/// Like [`reconcile`], for a plan that is committed together with others. It respects the stops in `disruptions`, and adds its own.
+pub fn reconcile_in_pass(
+    view: &View<'_>,
+    disruptions: &mut Disruptions,
+    service: ServiceId,
+    ids: &mut dyn FnMut() -> ReplicaId,
+) -> ServicePlan {
     let Some(service) = view.state.service(service) else {
         return ServicePlan::default();
     };
     let by_slot = ReplicasBySlot::of(view.state, service.id);
-    let mut builder = PlanBuilder::new(view, service, &by_slot, ids);
+    let mut builder = PlanBuilder::new(view, service, &by_slot, disruptions, ids);
     if service.deleting {
         delete::delete(&mut builder);
         return builder.finish_plan();

@@ -5,14 +5,13 @@ use gantry_model::explain::Filter;
 use gantry_model::object::{Node, Replica, Slot, StopCause, StopReason};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{RolloutEngine, UpdateOrder};
+use gantry_scheduler::Disruption;
 use gantry_state::Op;
 
-use crate::budget::Disruption;
 use crate::builder::{Disposition, PlanBuilder};
 use crate::placement_status::{PlacementStatus, is_stranded, node_is_live, node_placement_status, placement_status};
 use crate::plan::Goal;
-use crate::preparation::may_stop_first;
-use crate::{backoff, budget, fence, overlap, relocate, stage, strategy};
+use crate::{backoff, budget, fence, overlap, preparation, relocate, stage, strategy};
 
 /// Whether an empty slot gets a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,12 +32,14 @@ struct Outgoing<'a> {
 }
 
 impl Outgoing<'_> {
-    const fn disruption(&self) -> Disruption {
-        if self.stale {
-            Disruption::Update
+    /// Stops the replica before its successor serves, unless it has to wait for that.
+    fn stop_first(&self, builder: &mut PlanBuilder<'_>) {
+        let disruption = if self.stale {
+            builder.update
         } else {
             Disruption::Eviction
-        }
+        };
+        preparation::stop_first(builder, self.replica, disruption, &self.reason);
     }
 }
 
@@ -155,7 +156,7 @@ fn keep_one_incumbent<'a>(builder: &mut PlanBuilder<'_>, outgoing: Vec<Outgoing<
         .into_iter()
         .partition(|old_replica| old_replica.replica.id == incumbent || !old_replica.replica.is_endpoint());
     for old_replica in surplus {
-        builder.retire(old_replica.replica, &old_replica.reason, Disposition::Stop);
+        builder.stop_redundant(old_replica.replica, &old_replica.reason);
     }
     kept
 }
@@ -176,7 +177,7 @@ fn best<'a>(current: &[&'a Replica], revision: u32) -> Option<&'a Replica> {
 
 fn hand_over(builder: &mut PlanBuilder<'_>, survivor: &Replica, current: &[&Replica], outgoing: &[Outgoing<'_>]) {
     for other in current.iter().filter(|other| other.id != survivor.id) {
-        builder.retire(other, "another replica fills its slot", Disposition::Stop);
+        builder.stop_redundant(other, "another replica fills its slot");
     }
     // Host ports and per-node limits may prevent two replicas from overlapping, so the old one must stop first. This
     // does not apply to blue-green rollouts, where it would stop all old replicas at once.
@@ -191,8 +192,10 @@ fn hand_over(builder: &mut PlanBuilder<'_>, survivor: &Replica, current: &[&Repl
         let free = taken_over || !(old_replica.replica.is_endpoint() || is_needed || may_recover);
         let blocks = (blocks_successor && builder.would_free_node(old_replica.replica, survivor.revision))
             || (!side_by_side && old_replica.stale && needs_its_capacity(builder, old_replica.replica, survivor));
-        if free || (blocks && may_stop_first(builder, old_replica.replica, old_replica.disruption())) {
-            builder.retire(old_replica.replica, &old_replica.reason, Disposition::Stop);
+        if free {
+            builder.stop_redundant(old_replica.replica, &old_replica.reason);
+        } else if blocks {
+            old_replica.stop_first(builder);
         }
     }
 }
@@ -289,8 +292,8 @@ fn replace(builder: &mut PlanBuilder<'_>, slot: Slot, replicas: &[&Replica], out
             // A replica of the goal revision that only has to move serves until its successor does.
             let goes_first =
                 old_replica.stale || !old_replica.replica.is_endpoint() || single_writer || builder.is_exclusive();
-            if goes_first && may_stop_first(builder, old_replica.replica, old_replica.disruption()) {
-                builder.retire(old_replica.replica, &old_replica.reason, Disposition::Stop);
+            if goes_first {
+                old_replica.stop_first(builder);
             }
         }
         // An unscheduled replica leaves no record, so create its successor now to record that the slot's replacement
@@ -322,7 +325,7 @@ fn replace(builder: &mut PlanBuilder<'_>, slot: Slot, replicas: &[&Replica], out
         let is_needed =
             old_replica.replica.node.is_some() && is_needed_blue(builder, old_replica.replica, goal.revision);
         if (verdict == Verdict::Create || !old_replica.stale) && !is_needed {
-            builder.retire(old_replica.replica, &old_replica.reason, Disposition::Stop);
+            builder.stop_redundant(old_replica.replica, &old_replica.reason);
         }
     }
 }
@@ -350,8 +353,8 @@ fn moves_within_quota(builder: &mut PlanBuilder<'_>, outgoing: &Outgoing<'_>) ->
             replica: old.id,
             request: None,
         });
-    } else if may_stop_first(builder, old, Disruption::Eviction) {
-        builder.retire(old, &outgoing.reason, Disposition::Stop);
+    } else {
+        preparation::stop_first(builder, old, Disruption::Eviction, &outgoing.reason);
     }
     true
 }

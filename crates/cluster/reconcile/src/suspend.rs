@@ -27,7 +27,7 @@ pub(crate) fn advance(builder: &mut PlanBuilder<'_>, suspension: Suspension) {
                 return;
             }
             for replica in active {
-                builder.retire(replica, "service stopped", Disposition::Stop);
+                builder.force_stop(replica, "service stopped", Disposition::Stop);
             }
         }
         Suspension::Starting if depends::start_gate(state, service).is_none() => {
@@ -36,7 +36,7 @@ pub(crate) fn advance(builder: &mut PlanBuilder<'_>, suspension: Suspension) {
         }
         Suspension::Asleep => {
             for replica in builder.replicas().filter(|replica| replica.is_active()) {
-                builder.retire(replica, StopReason::new(StopCause::Asleep, "asleep"), Disposition::Stop);
+                builder.force_stop(replica, StopReason::new(StopCause::Asleep, "asleep"), Disposition::Stop);
             }
         }
         Suspension::Starting | Suspension::Idle => {}
@@ -63,7 +63,7 @@ pub(crate) fn stop_slots(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
             builder.edit_service().metadata.stopped_slots.remove(&slot);
         }
         for replica in builder.slot(slot).iter().filter(|replica| replica.is_active()) {
-            builder.retire(replica, "stopped by a user", Disposition::Stop);
+            builder.force_stop(replica, "stopped by a user", Disposition::Stop);
         }
     }
 }

@@ -8,9 +8,10 @@ use std::collections::BTreeSet;
 
 use gantry_model::object::{Node, Replica, Slot, StopCause};
 use gantry_model::{DurationMs, Timestamp};
+use gantry_scheduler::has_budget;
 use gantry_state::State;
 
-use crate::budget::{Budget, serves, stops_first};
+use crate::budget::{serves, stops_first};
 use crate::builder::PlanBuilder;
 use crate::placement_status::{PlacementStatus, node_is_live, node_placement_status};
 
@@ -28,7 +29,7 @@ pub(crate) fn waits_for_turn(builder: &mut PlanBuilder<'_>, replica: &Replica) -
         return false;
     };
     let deadline = builder.view.deadline(since, TURN_WAIT_MAX);
-    if deadline <= builder.view.now || Budget::of(state, builder.service).is_some() || shares_volume(state, replica) {
+    if deadline <= builder.view.now || has_budget(builder.service) || shares_volume(state, replica) {
         return false;
     }
     builder.requeue_at(deadline);

@@ -14,10 +14,9 @@ use gantry_model::spec::{Replacement, RolloutLimits, UpdateOrder};
 use crate::builder::{Disposition, PlanBuilder};
 use crate::desired::was_scaled_in;
 use crate::plan::Goal;
-use crate::preparation::may_stop_first;
 use crate::progress::is_old_and_alive;
 use crate::resource_quotas::Refusal;
-use crate::{budget, overlap, rollout, stateful, strategy, volumes};
+use crate::{budget, overlap, preparation, rollout, stateful, strategy, volumes};
 
 /// Scheduler filters that a successor may pass once its predecessor has exited.
 const CONTENDED_FILTERS: [Filter; 4] = [
@@ -190,22 +189,33 @@ fn state_of(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout) -> SlotSta
     }
 }
 
-/// Retires all replicas of other revisions, and returns whether any has yet to exit.
+/// Stops all replicas of other revisions, as the user has asked for, and returns whether any has yet to exit.
 fn stop_old(builder: &mut PlanBuilder<'_>, to: u32) -> bool {
     let mut remains = false;
     for old in builder.replicas().filter(|replica| replica.revision != to) {
         remains |= old.is_active() || is_old_and_alive(builder, old, to);
         if old.is_active() {
-            retire(builder, old);
+            builder.require_unchanged_service();
+            builder.force_stop(old, replaced(builder), Disposition::Stop);
         }
     }
     remains
 }
 
-fn retire(builder: &mut PlanBuilder<'_>, old: &Replica) {
+/// Stops an old replica before its successor serves, unless it has to wait for that. Returns whether it does.
+fn stop_first(builder: &mut PlanBuilder<'_>, old: &Replica) -> bool {
+    let update = builder.update;
+    let reason = replaced(builder);
+    let is_stopped = preparation::stop_first(builder, old, update, &reason);
+    if is_stopped {
+        builder.require_unchanged_service();
+    }
+    is_stopped
+}
+
+fn replaced(builder: &PlanBuilder<'_>) -> StopReason {
     let message = format!("replaced by revision {}", builder.service.revision);
-    builder.require_unchanged_service();
-    builder.retire(old, StopReason::new(StopCause::Replaced, message), Disposition::Stop);
+    StopReason::new(StopCause::Replaced, message)
 }
 
 fn count(states: &[SlotState], stage: Stage) -> usize {
@@ -279,8 +289,7 @@ fn start_surging(builder: &mut PlanBuilder<'_>, states: &mut [SlotState], limits
             Some(_) if doubled < surge => doubled += 1,
             // Stopping one of the two would not make way for a successor.
             Some(_) if is_handing_over(builder, state.slot) => continue,
-            Some(old) if spare > 0 && may_stop_first(builder, old, budget::Disruption::Update) => {
-                retire(builder, old);
+            Some(old) if spare > 0 && stop_first(builder, old) => {
                 state.is_available = false;
                 spare -= 1;
             }
@@ -358,9 +367,8 @@ fn release_capacity(builder: &mut PlanBuilder<'_>, states: &[SlotState], limits:
         let lacks_quota = matches!(builder.refusal(state.slot, to), Some(Refusal::NoRoom(_)));
         if let Some(old) = old.filter(|_| spare > 0 && (lacks_quota || replicas.iter().any(is_blocked)))
             && builder.would_free_node(old, to)
-            && may_stop_first(builder, old, budget::Disruption::Update)
+            && stop_first(builder, old)
         {
-            retire(builder, old);
             spare -= 1;
         }
     }

@@ -11,6 +11,7 @@ use gantry_state::State;
 
 use crate::SchedulerCache;
 use crate::allocation::Allocation;
+use crate::disruptions::Disruptions;
 use crate::place::Decision;
 use crate::preempt::Preemption;
 use crate::request::Request;
@@ -25,6 +26,15 @@ pub struct GangRoom {
     pub preemptions: Vec<(Request, Preemption)>,
     /// What the replicas will then hold.
     allocations: Vec<(ReplicaId, Allocation)>,
+}
+
+/// What may free capacity for a gang, besides the replicas that are terminating.
+#[derive(Debug, Clone, Copy)]
+pub enum RoomMeans<'a> {
+    /// Preemption, as far as these budgets allow it. The search charges a copy of them.
+    Preemption(&'a Disruptions),
+    /// The exit of these replicas.
+    ExitOf(&'a [ReplicaId]),
 }
 
 impl GangRoom {
@@ -83,20 +93,29 @@ impl SchedulerCache {
             .is_some_and(|lowest| lowest < request.spec.placement.priority)
     }
 
-    /// Returns how `needed` of the requests can fit once `leaving` have exited, or `None` if not even preemption achieves that.
-    /// It preempts only if `leaving` is empty, and copies the cache.
+    /// Returns how `needed` of the requests can fit, or `None` if not even `means` achieves that. It copies the cache.
     #[must_use]
     pub fn find_gang_room(
         &self,
         state: &State,
         requests: &[Request],
         needed: usize,
-        leaving: &[ReplicaId],
+        means: RoomMeans<'_>,
         now: Timestamp,
     ) -> Option<GangRoom> {
         let mut what_if = self.clone();
-        for replica in leaving {
-            what_if.assume_exited(*replica);
+        let mut disruptions = Disruptions::default();
+        let mut searches_max = 0;
+        match means {
+            RoomMeans::Preemption(current) => {
+                disruptions.clone_from(current);
+                searches_max = PREEMPTION_WORK_MAX / self.nodes.len().max(1);
+            }
+            RoomMeans::ExitOf(leaving) => {
+                for replica in leaving {
+                    what_if.assume_exited(*replica);
+                }
+            }
         }
         for (replica, _) in self.allocations.iter().filter(|(_, held)| held.holds && !held.wanted) {
             what_if.assume_exited(replica);
@@ -104,10 +123,6 @@ impl SchedulerCache {
         let decisions = what_if.place_with_retry(requests, now);
         let mut fitting = decisions.iter().filter(|decision| decision.result.is_ok()).count();
         let mut room = GangRoom::default();
-        let searches_max = match leaving.is_empty() {
-            true => PREEMPTION_WORK_MAX / self.nodes.len().max(1),
-            false => 0,
-        };
         let mut exhausted = BTreeSet::new();
         for (request, decision) in requests.iter().zip(decisions) {
             if fitting >= needed || decision.result.is_ok() || exhausted.contains(&request.service) {
@@ -118,7 +133,7 @@ impl SchedulerCache {
                 fitting += 1;
             } else if room.preemptions.len() + exhausted.len() >= searches_max {
                 break;
-            } else if let Some(preemption) = what_if.preempt_and_place(state, request, now) {
+            } else if let Some(preemption) = what_if.preempt_and_place(state, &mut disruptions, request, now) {
                 room.preemptions.push((request.clone(), preemption));
                 fitting += 1;
             } else {
@@ -138,8 +153,14 @@ impl SchedulerCache {
     }
 
     /// Places a request as if its victims had exited. They stay if it does not fit even then.
-    fn preempt_and_place(&mut self, state: &State, request: &Request, now: Timestamp) -> Option<Preemption> {
-        let preemption = self.preempt(state, request, now)?;
+    fn preempt_and_place(
+        &mut self,
+        state: &State,
+        disruptions: &mut Disruptions,
+        request: &Request,
+        now: Timestamp,
+    ) -> Option<Preemption> {
+        let preemption = self.preempt(state, disruptions, request, now)?;
         for victim in &preemption.victims {
             self.assume_exited(*victim);
         }
@@ -147,10 +168,11 @@ impl SchedulerCache {
             return Some(preemption);
         }
         self.restore(state, &preemption.victims);
+        disruptions.withdraw_all(state, &preemption.victims);
         None
     }
 
-    /// Frees the resources of a replica. Its allocation stays, so that it counts against its disruption budget.
+    /// Frees the resources of a replica. Its address stays in use.
     fn assume_exited(&mut self, replica: ReplicaId) {
         if let Some(held) = self.allocations.get(replica) {
             self.hold(

@@ -5,7 +5,8 @@
 //! earlier ones. Identical requests are scheduled as a group, with one scan of the nodes and then a priority queue.
 //! [`SchedulerCache::preempt`] selects preemption victims; [`SchedulerCache::headroom`] and [`SchedulerCache::simulate_node_removal`] answer what-if queries.
 //! [`SchedulerCache::rebalance_target`] finds a rebalancing target for a running replica, and [`SchedulerCache::plan_room`] and
-//! [`SchedulerCache::plan_consolidation`] plan moves.
+//! [`SchedulerCache::plan_consolidation`] plan moves. [`Disruptions`] decides whether a replica may stop, for preemption and for every
+//! other cause.
 //!
 //! **Invariant:** a decision depends only on the cache and the batch, never on batch order, a clock or randomness.
 //! **Invariant:** no node is overcommitted on CPU, memory, generic resources, ports or addresses.
@@ -21,6 +22,7 @@ mod constraint;
 mod context;
 mod counts;
 mod devices;
+mod disruptions;
 mod explain;
 mod filter;
 mod fragmentation;
@@ -54,8 +56,11 @@ pub use cache::SchedulerCache;
 pub use constraint::{Ineligible, eligible, may_stay, meets_constraints, satisfies_any};
 pub use context::score::{FAILURE_WINDOW, FAILURES_MAX};
 pub use devices::has_devices_for;
+pub use disruptions::{
+    BudgetRefusal, BudgetStatus, Disruption, Disruptions, PodBudget, PodRefusal, Stop, has_budget, is_available, serves,
+};
 pub use explain::{NodeVerdict, explain_removed_directory};
-pub use gang::GangRoom;
+pub use gang::{GangRoom, RoomMeans};
 pub use matching::attribute;
 pub use movable::{
     Immovable, POD_SHM_VOLUME, check_movable, check_service_movable, has_image_volume, is_stable, rebalance_policy,

@@ -4,17 +4,18 @@
 //! service's disruption budget. The replacement of a preempted replica never preempts, so there is no cascade.
 //! Out of scope: stopping the victims. Serving victims are drained first, and their resources are reassigned once free.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use gantry_model::object::{Replica, Slot, StopReason};
+use gantry_model::object::{Replica, StopReason};
 use gantry_model::phase::Desired;
-use gantry_model::spec::{Mode, ServiceAffinityRule};
+use gantry_model::spec::ServiceAffinityRule;
 use gantry_model::{NodeId, ObjectRef, ReplicaId, ServiceId, Timestamp};
 use gantry_state::{Op, State};
 
 use crate::affinity_term::TermKind;
 use crate::allocation::Allocation;
 use crate::context::SchedulingContext;
+use crate::disruptions::{Disruption, Disruptions, Stop};
 use crate::filter::FilterFailure;
 use crate::node_usage::NodeUsage;
 use crate::request::Request;
@@ -32,30 +33,22 @@ pub struct Preemption {
     pub victims: Vec<ReplicaId>,
     /// Why the victims are stopped.
     pub reason: StopReason,
+    /// The stops that the budgets of the victims have granted.
+    stops: Vec<Stop>,
 }
 
 impl Preemption {
     /// Returns the operations that drain serving victims and stop the rest.
     #[must_use]
     pub fn ops(&self, state: &State) -> Vec<Op> {
-        let serves = |id: &ReplicaId| state.replica(*id).is_some_and(Replica::is_endpoint);
-        let op = |replica: &ReplicaId| Op::SetDesiredState {
-            replica: *replica,
-            desired: if serves(replica) { Desired::Drain } else { Desired::Stop },
-            reason: self.reason.clone(),
-        };
-        self.victims.iter().map(op).collect()
+        let mut ops = Vec::new();
+        for stop in &self.stops {
+            let has_traffic = state.replica(stop.replica()).is_some_and(Replica::is_endpoint);
+            let desired = if has_traffic { Desired::Drain } else { Desired::Stop };
+            ops.push(stop.clone().into_op(desired, self.reason.clone()));
+        }
+        ops
     }
-}
-
-/// The memoized budgets of each service.
-type AllowedDisruptions = BTreeMap<ServiceId, Vec<Allowance>>;
-
-/// What a disruption budget still allows.
-struct Allowance {
-    /// The services whose replicas count.
-    members: BTreeSet<ServiceId>,
-    disruptions: u32,
 }
 
 /// The victims on one node, ordered by cost.
@@ -69,9 +62,15 @@ struct PreemptionCost {
 }
 
 impl SchedulerCache {
-    /// Selects victims so that an unschedulable request fits, and marks them as terminating. Returns `None` if
-    /// preemption would not help or if enough replicas are already terminating.
-    pub fn preempt(&mut self, state: &State, request: &Request, now: Timestamp) -> Option<Preemption> {
+    /// Selects victims so that an unschedulable request fits, marks them as terminating and charges them to
+    /// `disruptions`. Returns `None` if preemption would not help or if enough replicas are already terminating.
+    pub fn preempt(
+        &mut self,
+        state: &State,
+        disruptions: &mut Disruptions,
+        request: &Request,
+        now: Timestamp,
+    ) -> Option<Preemption> {
         let priority = request.spec.placement.priority;
         let lowest = self.lowest_priority();
         self.nominations.remove(&request.replica);
@@ -104,30 +103,33 @@ impl SchedulerCache {
         }
         shortfalls.sort_unstable();
         shortfalls.truncate(NODES_MAX);
-        let mut budgets = AllowedDisruptions::new();
         let options = shortfalls
             .iter()
-            .filter_map(|(_, node)| self.select_victims(state, *node, &ctx, &mut budgets));
+            .filter_map(|(_, node)| self.select_victims(state, *node, &ctx, disruptions));
         let least = options.min()?;
         let node = self.nodes.number(least.node)?;
         self.nominate(request, node, &ctx.reservation);
-        for victim in &least.replicas {
-            self.mark_leaving(*victim);
+        let mut stops = Vec::new();
+        for victim in least.replicas.iter().filter_map(|id| state.replica(*id)) {
+            let stop = disruptions.request_stop(state, victim, Disruption::Eviction);
+            stops.push(stop.expect("the search was granted these stops, and has withdrawn them"));
+            self.mark_terminating(victim.id);
         }
         Some(Preemption {
             node: least.node,
             victims: least.replicas,
             reason: StopReason::preempted(ObjectRef::service(&request.namespace, &request.service_name), priority),
+            stops,
         })
     }
 
-    /// Finds a minimal set of victims on one node, lowest priority first.
+    /// Finds a minimal set of victims on one node, lowest priority first. It leaves `disruptions` as it was.
     fn select_victims(
         &self,
         state: &State,
         node: NodeIx,
         ctx: &SchedulingContext<'_>,
-        budgets: &mut AllowedDisruptions,
+        disruptions: &mut Disruptions,
     ) -> Option<PreemptionCost> {
         let used = self.nodes.get(node)?;
         let priority = ctx.request.spec.placement.priority;
@@ -152,26 +154,20 @@ impl SchedulerCache {
         });
         let mut what_if = self.without_terminating(state, used);
         let mut victims: Vec<(ReplicaId, &Allocation)> = Vec::new();
-        let mut disrupted: BTreeMap<ServiceId, u32> = BTreeMap::new();
         for (id, held) in below {
             if suffices(ctx, node, &what_if, &victims) {
                 break;
             }
-            if serves(id) {
-                let allowances = budgets
-                    .entry(held.service)
-                    .or_insert_with(|| self.allowances(state, held.service));
-                let is_exhausted = |allowance: &Allowance| {
-                    let counts = allowance.members.iter().filter_map(|member| disrupted.get(member));
-                    counts.sum::<u32>() >= allowance.disruptions
-                };
-                if allowances.iter().any(is_exhausted) {
-                    continue;
-                }
+            if disruptions
+                .request_stop(state, state.replica(id)?, Disruption::Eviction)
+                .is_ok()
+            {
+                what_if.release(held);
+                victims.push((id, held));
             }
-            *disrupted.entry(held.service).or_default() += u32::from(serves(id));
-            what_if.release(held);
-            victims.push((id, held));
+        }
+        for (id, _) in &victims {
+            disruptions.withdraw(state.replica(*id)?);
         }
         if !suffices(ctx, node, &what_if, &victims) {
             return None;
@@ -209,73 +205,6 @@ impl SchedulerCache {
         what_if
     }
 
-    /// Returns what the service's shared budgets allow, or else its own.
-    fn allowances(&self, state: &State, service: ServiceId) -> Vec<Allowance> {
-        let serves = |replica: &Replica| self.keeps_serving(state, replica);
-        let shared = state
-            .service(service)
-            .map(|stored| state.shared_budgets(stored, &serves));
-        let Some(shared) = shared.filter(|shared| !shared.is_empty()) else {
-            let own = self.disruptions_allowed(state, service).map(|disruptions| Allowance {
-                members: BTreeSet::from([service]),
-                disruptions,
-            });
-            return Vec::from_iter(own);
-        };
-        let allowances = shared.into_iter().map(|status| Allowance {
-            disruptions: status.remaining(),
-            members: status.members,
-        });
-        allowances.collect()
-    }
-
-    /// Whether the replica serves on a ready node, and this pass has not decided to stop it.
-    fn keeps_serving(&self, state: &State, replica: &Replica) -> bool {
-        replica.is_endpoint()
-            && replica.node.is_some_and(|node| state.is_ready(node))
-            && self.allocations.get(replica.id).is_none_or(|held| held.wanted)
-    }
-
-    /// Returns how many more disruptions the service's own budget allows, or `None` if it has no budget.
-    fn disruptions_allowed(&self, state: &State, service: ServiceId) -> Option<u32> {
-        let spec = &self.service_info.get(&service)?.spec;
-        let budget = spec.placement.max_unavailable?;
-        let active = || state.replicas_of(service).filter(|replica| replica.is_active());
-        let serving: BTreeSet<Slot> = active()
-            .filter(|replica| self.keeps_serving(state, replica))
-            .map(|replica| replica.slot)
-            .collect();
-        // Count desired slots, not existing replicas: the slot of a preempted replica still counts.
-        let mut slots: BTreeSet<Slot> = match spec.mode {
-            Mode::Replicated { .. } => spec.numbered_slots().collect(),
-            Mode::Global => {
-                let image = spec
-                    .template
-                    .first()
-                    .spec
-                    .image_digest
-                    .as_deref()
-                    .and_then(|digest| state.image(digest));
-                let platform = image.map(|image| image.platform.as_str());
-                let tenant = crate::Tenant::of(state, &self.service_info.get(&service)?.namespace);
-                let nodes = state.nodes().filter(|node| {
-                    node.is_schedulable_for(&spec.placement) && crate::eligible(node, spec, tenant, platform).is_ok()
-                });
-                nodes.map(|node| Slot::Node(node.id)).collect()
-            }
-            Mode::ReplicatedJob { .. } | Mode::GlobalJob => return None,
-        };
-        let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-        let allowed = budget.of(count(slots.len()));
-        // Replicas on down nodes count as unavailable too.
-        slots.extend(
-            active()
-                .map(|replica| replica.slot)
-                .filter(|slot| slot.index().is_none()),
-        );
-        Some(allowed.saturating_sub(count(slots.difference(&serving).count())))
-    }
-
     /// Returns the nodes on which one more replica would exceed the maximum skew.
     pub(crate) fn skewed_nodes(&mut self, ctx: &SchedulingContext<'_>) -> BTreeSet<NodeIx> {
         let groups = self.groups(ctx);
@@ -291,10 +220,6 @@ impl SchedulerCache {
 
     /// Marks a replica as terminating. Its resources are freed when it exits.
     pub fn mark_terminating(&mut self, replica: ReplicaId) {
-        self.mark_leaving(replica);
-    }
-
-    fn mark_leaving(&mut self, replica: ReplicaId) {
         if let Some(held) = self.allocations.get(replica) {
             let leaving = Allocation { wanted: false, ..held };
             self.hold(replica, leaving);

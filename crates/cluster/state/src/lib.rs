@@ -18,7 +18,6 @@ mod apply;
 mod archive;
 mod audit;
 mod backups;
-mod budgets;
 mod change;
 mod claims;
 mod counts;
@@ -69,7 +68,6 @@ use index::Indexes;
 use tables::Tables;
 
 pub use allocation_index::Claim;
-pub use budgets::SharedBudgetStatus;
 pub use change::Change;
 pub use counts::ClusterCounts;
 pub use frontends::{Backend, Claimant, Frontend, Source};

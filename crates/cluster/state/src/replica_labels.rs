@@ -69,6 +69,12 @@ impl State {
         entries.filter_map(|(_, id)| self.replica(*id))
     }
 
+    /// The replicas of a service whose labels are not from one of its templates, because they were relabeled or adopted.
+    pub fn individual_replicas_of(&self, service: ServiceId) -> impl Iterator<Item = &Replica> {
+        let replicas = self.replicas_of(service);
+        replicas.filter(|replica| replica.is_relabeled() || replica.metadata().origin.is_some())
+    }
+
     /// The replicas of a namespace that have this label although their templates do not, in order of id.
     #[must_use]
     pub fn replicas_with_own_label(&self, namespace: &Name, key: &str, value: &str) -> Vec<&Replica> {

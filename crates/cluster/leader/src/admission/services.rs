@@ -16,6 +16,7 @@ use gantry_model::{
     ApiError, BoxedOrDefault, ChangeDetail, ErrorCode, Name, ObjectRef, QualifiedName, ServiceId, plural,
 };
 use gantry_reconcile::{Retry, completed, deletion_blocker, is_migration, limit_ranges, retain_exposure, retry};
+use gantry_scheduler::Stop;
 use gantry_state::{Key, Object, Op, Precondition, State};
 
 use super::update_cause::UpdateCause;
@@ -493,13 +494,11 @@ fn restart_failed(builder: &mut TransactionBuilder<'_>, existing: &Service, deta
                 "restarting {}",
                 plural(failed.len(), "failed replica")
             )));
-            builder
-                .ops
-                .extend(failed.into_iter().map(|replica| Op::SetDesiredState {
-                    replica,
-                    desired: Desired::Stop,
-                    reason: "failed, and restarted by apply".into(),
-                }));
+            for replica in failed {
+                builder
+                    .ops
+                    .push(Stop::forced(replica).into_op(Desired::Stop, "failed, and restarted by apply"));
+            }
             false
         }
         None => false,
@@ -516,12 +515,11 @@ fn restart_completed(builder: &mut TransactionBuilder<'_>, existing: &Service, d
         "restarting {}",
         plural(replicas.len(), "completed replica")
     )));
-    let stop = |replica| Op::SetDesiredState {
-        replica,
-        desired: Desired::Stop,
-        reason: "completed, and restarted by apply".into(),
-    };
-    builder.ops.extend(replicas.into_iter().map(stop));
+    for replica in replicas {
+        builder
+            .ops
+            .push(Stop::forced(replica).into_op(Desired::Stop, "completed, and restarted by apply"));
+    }
 }
 
 /// Records whether a changed replica count was set by scaling.

@@ -10,6 +10,7 @@ use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{Application, ServiceSpec};
 use gantry_model::{ApiError, ChangeDetail, DurationMs, Name, ServiceId, Timestamp};
 use gantry_reconcile::{ANNOTATION_REMOVED, is_migration};
+use gantry_scheduler::Stop;
 use gantry_state::{Key, NewEvent, Op, Precondition, State, Transaction};
 
 use super::services::update_service;
@@ -168,15 +169,16 @@ pub fn remove_replica(state: &State, env: &dyn Env, replica: &Replica) -> Result
     };
     let kept = of_slot().filter(has_data).max_by_key(|other| other.created_at);
     let mut decision = stop_slot(state, env, service, replica.slot);
-    let ending = |other: &Replica| Op::SetDesiredState {
-        replica: other.id,
-        desired: match kept.is_some_and(|kept| kept.id == other.id) {
+    for other in of_slot() {
+        let desired = match kept.is_some_and(|kept| kept.id == other.id) {
             true => Desired::Stop,
             false => other.allowed(Desired::Remove),
-        },
-        reason: "removed by a user".into(),
-    };
-    decision.transaction.ops.extend(of_slot().map(ending));
+        };
+        decision
+            .transaction
+            .ops
+            .push(Stop::forced(other.id).into_op(desired, "removed by a user"));
+    }
     if let Some(kept) = kept {
         edit_metadata(&mut decision, kept, |metadata| {
             let annotations = &mut metadata.annotations.set;
@@ -238,11 +240,7 @@ fn stop_slot(state: &State, env: &dyn Env, service: &Service, slot: Slot) -> Dec
 }
 
 fn start_again(replica: &Replica) -> Op {
-    Op::SetDesiredState {
-        replica: replica.id,
-        desired: Desired::Stop,
-        reason: "exited, and started again".into(),
-    }
+    Stop::forced(replica.id).into_op(Desired::Stop, "exited, and started again")
 }
 
 /// Makes the apply of `application` start those of its services that are stopped.

@@ -4,7 +4,6 @@
 //! **Invariant:** the entry is equivalent to the write followed by the controller's next pass, and is rejected whenever
 //! the write would be.
 
-use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
 use gantry_model::panic::contain;
@@ -15,14 +14,15 @@ use gantry_scheduler::SchedulerCache;
 use gantry_state::{Key, Object, Op, Outcome, Precondition, State, Transaction};
 
 use super::op_effects::{assumed_replica, service_record};
-use super::{Clocks, Controller, LiveAcks, OPS_PER_PASS, VolatileState};
+use super::pass::Pass;
+use super::write_state::{Planned, Proposal, WriteState};
+use super::{Clocks, Controller, OPS_PER_PASS, VolatileState};
 
 impl Controller {
     /// Whether the controller has seen all of its own writes and has no pending work.
     #[must_use]
     pub fn is_idle(&self, now: Timestamp) -> bool {
-        let is_settled = !self.proposing && !self.uncertain && self.state.revision() >= self.awaited;
-        is_settled && self.pending.is_empty() && !self.work.is_pending(now)
+        self.write.may_decide(self.state.revision()) && self.reports.is_empty() && !self.work.is_pending(now)
     }
 
     /// Whether [`Controller::schedule_inline`] accepts this kind of write: it changes services, and nothing else that affects
@@ -54,14 +54,7 @@ impl Controller {
         let (Outcome::Committed { .. }, changes) = ahead.apply_or_reject(ahead.revision() + 1, self.term, write) else {
             return None;
         };
-        let acks = LiveAcks {
-            state: &ahead,
-            least: &OnceCell::new(),
-            watchers: self.watchers.clone(),
-            volatile,
-            monotonic: clocks.monotonic,
-            clock: self.clock.clone(),
-        };
+        let acks = self.acks.live(&ahead, volatile, clocks.monotonic);
         let view = View {
             state: &ahead,
             now: write.at,
@@ -90,21 +83,26 @@ impl Controller {
         }
         let mut combined = write.clone().requiring(Precondition::Term(self.term));
         combined.ops.extend(created);
-        let stored = std::mem::replace(&mut self.state, ahead);
+        let mut pass = Pass::new(&acks, &mut combined);
+        pass.unscheduled = unscheduled;
         let placed = contain(|| {
             changes.iter().for_each(|change| self.cache.apply(change));
-            self.place(&unscheduled, &mut combined);
+            self.place(&mut pass);
         });
-        self.state = stored;
         if placed.is_err() {
             // The next pass hits the same panic and quarantines the service.
             self.cache = SchedulerCache::from_state(&self.state);
             return None;
         }
-        self.decided.replicas = combined.ops.iter().filter_map(assumed_replica).collect();
-        self.decided.others = changes.into_iter().map(|change| change.key).collect();
-        self.in_flight.clear();
-        self.proposing = true;
+        self.write = WriteState::InFlight(Proposal {
+            decided_at: Some(self.state.revision()),
+            planned: Planned {
+                assumed_replicas: combined.ops.iter().filter_map(assumed_replica).collect(),
+                assumed_objects: changes.into_iter().map(|change| change.key).collect(),
+                ..Planned::default()
+            },
+            ..Proposal::default()
+        });
         Some(combined)
     }
 }

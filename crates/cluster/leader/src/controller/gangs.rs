@@ -5,12 +5,12 @@
 use std::collections::BTreeSet;
 
 use gantry_model::{ServiceId, Timestamp};
-use gantry_reconcile::{View, WaitingGang, waiting_gangs};
+use gantry_reconcile::{WaitingGang, waiting_gangs};
 use gantry_scheduler::{Decision, GangRoom};
 use gantry_state::{State, Transaction};
 
-use super::live_acks::LiveAcks;
 use super::op_effects::{assumed_replica, service_record};
+use super::pass::Pass;
 use super::{Controller, OPS_PER_PASS, preparation};
 
 /// Maximum gangs per pass. The search for victims copies the scheduler cache for each.
@@ -21,33 +21,29 @@ const EXPLANATION_BYTES_MAX: usize = 32 << 10;
 
 impl Controller {
     /// Adds the next step of each waiting gang that has a service in this pass.
-    pub(super) fn place_gangs(&mut self, acks: &LiveAcks<'_>, transaction: &mut Transaction) {
-        let state = acks.state;
-        let view = View {
-            state,
-            now: transaction.at,
-            acks,
-        };
-        for (index, mut gang) in waiting_gangs(state, &self.decided.services).into_iter().enumerate() {
+    pub(super) fn place_gangs(&mut self, pass: &mut Pass<'_>) {
+        let view = pass.view;
+        let state = view.state;
+        for (index, mut gang) in waiting_gangs(state, &pass.services).into_iter().enumerate() {
             let first = gang.members[0].id;
-            if index >= GANGS_PER_PASS || transaction.ops.len() >= OPS_PER_PASS {
+            if index >= GANGS_PER_PASS || pass.transaction.ops.len() >= OPS_PER_PASS {
                 self.work.put_back(std::iter::once(first));
                 continue;
             }
             self.work.mark_unschedulable(first);
             let services: BTreeSet<ServiceId> = gang.members.iter().map(|member| member.id).collect();
             // The write of those changes queues the gang again.
-            if changes_any(state, transaction, &services) || !gang.collect_requests(&view) {
+            if changes_any(state, pass.transaction, &services) || !gang.collect_requests(&view) {
                 continue;
             }
             // An earlier placement in this transaction may have decided the node of a volume.
             let has_volumes = gang.requests.iter().any(|request| !request.volumes.is_independent());
-            if has_volumes && !transaction.ops.is_empty() {
+            if has_volumes && !pass.transaction.ops.is_empty() {
                 self.work.wake_by(first, Timestamp::ZERO);
                 continue;
             }
             let was_nominated = self.cache.withdraw_nominations(&services);
-            let is_nominated = self.place_gang(&gang, &view, transaction);
+            let is_nominated = self.place_gang(&gang, pass);
             if was_nominated && !is_nominated {
                 self.work.note_capacity_change();
             }
@@ -55,42 +51,46 @@ impl Controller {
     }
 
     /// Adds the next step of a gang. Returns whether room is kept for it.
-    fn place_gang(&mut self, gang: &WaitingGang<'_>, view: &View<'_>, transaction: &mut Transaction) -> bool {
-        let plan = gang.decide(view, &mut self.cache);
+    fn place_gang(&mut self, gang: &WaitingGang<'_>, pass: &mut Pass<'_>) -> bool {
+        let state = pass.view.state;
+        let plan = gang.decide(&pass.view, &mut self.cache, &pass.disruptions);
         if let Some(at) = plan.wake_at {
             self.work.wake_by(gang.members[0].id, at);
         }
-        transaction.require.extend(plan.require);
-        record(view.state, &plan.decisions, transaction);
-        if changes_any(view.state, transaction, &plan.disrupted) {
+        pass.transaction.require.extend(plan.require);
+        record(state, &plan.decisions, pass.transaction);
+        if changes_any(state, pass.transaction, &plan.disrupted) {
             self.work.wake_by(gang.members[0].id, Timestamp::ZERO);
             return false;
         }
-        let is_nominated = plan.room.is_some_and(|room| self.preempt_for_gang(room, transaction));
-        if is_nominated {
-            for replica in plan.stops.iter().filter_map(assumed_replica) {
-                self.cache.mark_terminating(replica);
-            }
-            transaction.ops.extend(plan.stops);
-        }
-        is_nominated
-    }
-
-    /// Preempts all victims, or none while one of their nodes lacks images. Returns whether it has.
-    fn preempt_for_gang(&mut self, room: GangRoom, transaction: &mut Transaction) -> bool {
-        let mut is_delayed = false;
-        for (request, preemption) in &room.preemptions {
-            is_delayed |= preparation::delay_preemption(&self.state, request, preemption, transaction);
-        }
-        if is_delayed {
+        let Some(room) = plan.room else { return false };
+        if awaits_images(state, &room, pass.transaction) {
             return false;
         }
-        for (_, preemption) in &room.preemptions {
-            transaction.ops.extend(preemption.ops(&self.state));
+        let preemptions = room
+            .preemptions
+            .iter()
+            .flat_map(|(_, preemption)| preemption.ops(state));
+        for stop in preemptions.chain(plan.stops) {
+            // The gang was granted the stop by a copy of the budgets.
+            if let Some(replica) = assumed_replica(&stop).and_then(|id| state.replica(id)) {
+                self.cache.mark_terminating(replica.id);
+                pass.disruptions.note_stopped(state, replica);
+            }
+            pass.transaction.ops.push(stop);
         }
         self.cache.nominate_gang(room);
         true
     }
+}
+
+/// Returns whether any preemption has to wait for images, which spares the victims of all. Asks their nodes to prepare the images.
+fn awaits_images(state: &State, room: &GangRoom, transaction: &mut Transaction) -> bool {
+    let mut is_delayed = false;
+    for (request, preemption) in &room.preemptions {
+        is_delayed |= preparation::delay_preemption(state, request, preemption, transaction);
+    }
+    is_delayed
 }
 
 /// Whether the transaction writes one of the services or stops one of their replicas, so that the stored counts are outdated.

@@ -29,30 +29,78 @@ pub struct ClockTrust {
     pub stepped_at: Option<Timestamp>,
 }
 
+/// What the controller remembers of acknowledgements, watchers and its clock.
+#[derive(Default)]
+pub struct AckTracker {
+    pub watchers: Arc<Watchers>,
+    pub clock: ClockTrust,
+    /// Acknowledgements may have advanced since the last check.
+    has_progress: bool,
+    /// The node that was furthest behind at that check.
+    laggard: Option<NodeId>,
+}
+
+impl AckTracker {
+    pub const fn note_progress(&mut self) {
+        self.has_progress = true;
+    }
+
+    /// Returns whether acknowledgements may have advanced since the last call.
+    pub fn take_progress(&mut self) -> bool {
+        std::mem::take(&mut self.has_progress)
+    }
+
+    /// Returns the lowest revision applied by any ready node, or `None` if the last laggard is still behind `awaited`. Every node
+    /// sends acknowledgements, so scanning all nodes for each would be quadratic.
+    pub fn least_applied(&mut self, state: &State, applied: &dyn Fn(NodeId) -> u64, awaited: u64) -> Option<u64> {
+        if self
+            .laggard
+            .is_some_and(|id| state.is_ready(id) && applied(id) < awaited)
+        {
+            return None;
+        }
+        let last = ready(state).map(|id| (applied(id), id)).min();
+        self.laggard = last.map(|(_, id)| id);
+        Some(last.map_or(u64::MAX, |(revision, _)| revision))
+    }
+
+    /// Returns the acknowledgements for the decisions of one moment.
+    pub fn live<'a>(&self, state: &'a State, volatile: VolatileState<'a>, monotonic: DurationMs) -> LiveAcks<'a> {
+        LiveAcks {
+            state,
+            least: OnceCell::new(),
+            watchers: Arc::clone(&self.watchers),
+            volatile,
+            monotonic,
+            clock: self.clock.clone(),
+        }
+    }
+}
+
 /// The `Acks` implementation passed to `reconcile`.
 pub struct LiveAcks<'a> {
     pub state: &'a State,
-    /// The lowest revision applied by any ready node, computed at most once per pass.
-    pub least: &'a OnceCell<u64>,
-    pub watchers: Arc<Watchers>,
-    pub volatile: VolatileState<'a>,
-    pub monotonic: DurationMs,
-    pub clock: ClockTrust,
+    /// The cache of [`Self::least_applied`].
+    least: OnceCell<u64>,
+    watchers: Arc<Watchers>,
+    volatile: VolatileState<'a>,
+    monotonic: DurationMs,
+    clock: ClockTrust,
 }
 
-/// Returns the lowest revision applied by any ready node.
-pub fn least_applied(state: &State, applied: &dyn Fn(NodeId) -> u64) -> u64 {
-    ready(state).map(applied).min().unwrap_or(u64::MAX)
+impl LiveAcks<'_> {
+    /// Returns the lowest revision applied by any ready node. It scans the nodes once.
+    pub fn least_applied(&self) -> u64 {
+        *self
+            .least
+            .get_or_init(|| ready(self.state).map(self.volatile.applied).min().unwrap_or(u64::MAX))
+    }
 }
 
 impl Acks for LiveAcks<'_> {
     /// Whether every ready node has applied an assignment set computed after the drain began.
     fn drained(&self, replica: &Replica) -> bool {
-        let since = self.state.modified(&Key::Replica(replica.id));
-        *self
-            .least
-            .get_or_init(|| least_applied(self.state, self.volatile.applied))
-            >= since
+        self.least_applied() >= self.state.modified(&Key::Replica(replica.id))
     }
 
     fn watch_status(&self, replica: &Replica) -> WatchStatus {

@@ -15,7 +15,8 @@ use gantry_model::object::Service;
 use gantry_model::panic::{Panic, contain};
 use gantry_model::validate::Violations;
 use gantry_model::{DurationMs, ReplicaId, ServiceId, Timestamp};
-use gantry_reconcile::{ServicePlan, View, reconcile};
+use gantry_reconcile::{ServicePlan, View, reconcile_in_pass};
+use gantry_scheduler::Disruptions;
 use gantry_state::{Key, NewEvent, Op, Precondition, PreconditionFailure, State};
 
 /// Time until a quarantined service is retried. The cause may be elsewhere, such as in a node's record, and may be gone
@@ -52,9 +53,11 @@ pub(super) struct Quarantine {
 
 impl Quarantine {
     /// Returns the plan of a service, or the plan that stores or lifts its quarantine. `fault` is why the scheduler omits the service.
+    /// The stops of a plan that is discarded here stay in `disruptions`, which only delays others until the next pass.
     pub(super) fn plan(
         &mut self,
         view: &View<'_>,
+        disruptions: &mut Disruptions,
         id: ServiceId,
         fault: Option<&Panic>,
         ids: &mut dyn FnMut() -> ReplicaId,
@@ -79,7 +82,7 @@ impl Quarantine {
         }
         let planned = match fault.filter(|_| !service.deleting) {
             Some(panic) => Err(panic.clone().into()),
-            None => self.try_plan(view, service, ids),
+            None => self.try_plan(view, disruptions, service, ids),
         };
         match planned {
             Ok(plan) if !is_quarantined => plan,
@@ -98,6 +101,7 @@ impl Quarantine {
     fn try_plan(
         &mut self,
         view: &View<'_>,
+        disruptions: &mut Disruptions,
         service: &Service,
         ids: &mut dyn FnMut() -> ReplicaId,
     ) -> Result<ServicePlan, QuarantineReason> {
@@ -111,7 +115,7 @@ impl Quarantine {
             valid.map_err(|violations| QuarantineReason::InvalidSpec { violations })?;
             self.validated.insert(service.id, modified);
         }
-        let plan = contain(|| reconcile(view, service.id, ids))?;
+        let plan = contain(|| reconcile_in_pass(view, disruptions, service.id, ids))?;
         // A plan rejected by the very state it was computed from would be retried forever.
         match plan
             .require
@@ -142,18 +146,22 @@ impl Quarantine {
         self.suspects.remove(&id);
     }
 
-    /// Records that a pass over `services` failed as a whole. `divisible` is the number of its operations if fewer may succeed.
-    pub(super) fn pass_failed(&mut self, services: &[ServiceId], divisible: usize, reason: QuarantineReason) {
-        match services {
-            [only] if divisible > 1 => {
-                self.suspects.insert(*only, divisible / 2);
-            }
-            [only] => {
-                self.suspects.remove(only);
-                self.culprits.insert(*only, reason);
-            }
-            several => self.suspects.extend(several.iter().map(|id| (*id, usize::MAX))),
+    /// Makes a service of a failed pass be planned alone, with at most `ops_max` operations per transaction.
+    pub(super) fn isolate(&mut self, id: ServiceId, ops_max: usize) {
+        self.suspects.insert(id, ops_max);
+    }
+
+    /// Makes each service of a failed pass be planned alone, with its whole plan.
+    pub(super) fn isolate_each(&mut self, services: &[ServiceId]) {
+        for id in services {
+            self.isolate(*id, usize::MAX);
         }
+    }
+
+    /// Makes the next plan of a service store its quarantine, because a failure has been traced to it.
+    pub(super) fn blame(&mut self, id: ServiceId, reason: QuarantineReason) {
+        self.suspects.remove(&id);
+        self.culprits.insert(id, reason);
     }
 }
 

@@ -14,6 +14,7 @@ use gantry_reconcile::assess;
 use gantry_state::State;
 
 use super::queue::RequeueTimers;
+use crate::Clocks;
 
 /// How long a busy controller postpones a status.
 const DELAY_MAX: DurationMs = DurationMs::secs(1);
@@ -59,7 +60,7 @@ impl StatusWriter {
     pub fn take_changed(
         &mut self,
         state: &State,
-        (now, monotonic): (Timestamp, DurationMs),
+        Clocks { now, monotonic }: Clocks,
         is_idle: bool,
     ) -> Vec<ServiceStatus> {
         while let Some(expired) = self.expirations.take(now) {

@@ -2,12 +2,15 @@
 
 mod moves;
 
+use super::op_effects::service_record;
+use super::reports::REPORT_BYTES_MAX;
 use super::*;
 use gantry_model::event::EventKind;
-use gantry_model::object::{Replica, RevisionRecord, Service};
+use gantry_model::object::{Node, Replica, RevisionRecord, Service};
 use gantry_model::phase::{Observed, Phase};
 use gantry_model::spec::Mode;
 use gantry_model::{ByteSize, MilliCpu, ObjectRef};
+use gantry_state::{Outcome, PreconditionFailure};
 
 /// Volatile state without any acknowledgements.
 pub(super) const NO_ACKS: VolatileState<'_> = VolatileState {
@@ -145,6 +148,15 @@ fn barrier_write_precedes_decisions() {
     controller.proposed(Err(OutcomeUnknown), DurationMs(60));
     assert_eq!(next(&mut controller, 70), None, "backoff after a failure");
     let barrier = next(&mut controller, 1_000).expect("the outcome of the last write must be resolved");
+    assert_eq!(barrier.ops, []);
+}
+
+#[test]
+fn a_rejected_barrier_is_repeated() {
+    let mut controller = Controller::begin(1, state());
+    next(&mut controller, 10).expect("the barrier write comes first");
+    controller.proposed(Ok(Outcome::Rejected(PreconditionFailure::Failed)), DurationMs(10));
+    let barrier = next(&mut controller, 20).expect("earlier writes may still commit");
     assert_eq!(barrier.ops, []);
 }
 

@@ -11,7 +11,8 @@ mod consolidation;
 mod room;
 mod round;
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::object::{RelocationCause, RelocationRequest, Replica, Service};
 use gantry_model::panic::contain;
@@ -39,6 +40,15 @@ const NODES_PER_SERVICE: usize = 8;
 /// Returns whether the measured usage of a node leaves room for a replica of a service.
 pub(crate) type Admits<'a> = &'a dyn Fn(ServiceId, NodeId) -> bool;
 
+/// What the reports of nodes allow the target of a move to be.
+#[derive(Clone, Copy)]
+pub(crate) struct TargetChecks<'a> {
+    /// By CPU and memory, for a move that improves the balance.
+    pub(crate) admits: Admits<'a>,
+    /// By memory alone, for a plan, which is not repeated when a burst of CPU usage ends.
+    pub(crate) has_memory: Admits<'a>,
+}
+
 /// Selects replicas to relocate.
 #[derive(Debug)]
 pub(crate) struct Rebalancer {
@@ -58,13 +68,16 @@ pub(crate) struct Rebalancer {
 }
 
 /// The result of checking a service.
-enum Finding {
+enum Finding<'a> {
     /// The service is balanced.
     Settled,
     /// Check again later.
     Later,
     /// Move this replica.
-    Move(Box<(Replica, RebalanceTarget)>),
+    Move {
+        replica: &'a Replica,
+        target: RebalanceTarget,
+    },
 }
 
 impl Rebalancer {
@@ -90,29 +103,17 @@ impl Rebalancer {
     pub(crate) fn on_change(&mut self, change: &Change) {
         self.room.on_change(change);
         Consolidator::on_change(&mut self.consolidator, change);
-        let node = |object: Option<&Object>| match object {
-            Some(Object::Node(node)) if node.is_schedulable() => Some(node.labels.clone()),
-            _ => None,
-        };
-        let after = node(change.after.as_deref());
-        self.needs_rescan |= after.is_some() && after != node(change.before.as_deref());
-        let rules = |object: Option<&Object>| match object {
-            Some(Object::Cluster(cluster)) => Some((
-                cluster.config.placement,
-                cluster.config.rebalance,
-                cluster.config.consolidation.enabled,
-            )),
-            _ => None,
-        };
-        self.needs_rescan |= rules(change.after.as_deref()) != rules(change.before.as_deref());
-        if let (Some(Object::Service(before)), Some(Object::Service(after))) =
-            (change.before.as_deref(), change.after.as_deref())
+        let before = change.before.as_deref();
+        let after = change.after.as_deref();
+        let labels = schedulable_labels(after);
+        self.needs_rescan |= labels.is_some() && labels != schedulable_labels(before);
+        self.needs_rescan |= has_new_rules(before, after);
+        if let (Some(Object::Service(before)), Some(Object::Service(after))) = (before, after)
             && before.spec.placement != after.spec.placement
         {
             self.unchecked.insert(after.id);
         }
-        if let (Some(Object::Replica(before)), Some(Object::Replica(after))) =
-            (change.before.as_deref(), change.after.as_deref())
+        if let (Some(Object::Replica(before)), Some(Object::Replica(after))) = (before, after)
             && before.extra.relocation.is_some()
             && after.extra.relocation.is_none()
         {
@@ -128,9 +129,9 @@ impl Rebalancer {
 
     /// Whether a round is due.
     pub(crate) fn is_due(&self, now: DurationMs) -> bool {
-        let waited = |at: DurationMs| now.saturating_sub(at) >= INTERVAL;
+        let has_waited = self.checked_at.is_none_or(|at| now.saturating_sub(at) >= INTERVAL);
         let has_plans = self.room.has_work() || self.consolidator.as_ref().is_some_and(Consolidator::has_work);
-        (has_plans || self.needs_rescan || !self.unchecked.is_empty()) && self.checked_at.is_none_or(waited)
+        (has_plans || self.needs_rescan || !self.unchecked.is_empty()) && has_waited
     }
 
     /// Checks some services. Returns the relocation operations, each with a precondition on its service.
@@ -139,75 +140,87 @@ impl Rebalancer {
         state: &State,
         cache: &mut SchedulerCache,
         clocks: Clocks,
-        (admits, has_memory): (Admits<'_>, Admits<'_>),
+        checks: TargetChecks<'_>,
     ) -> Vec<(Precondition, Vec<Op>)> {
         self.checked_at = Some(clocks.monotonic);
         if std::mem::take(&mut self.needs_rescan) {
             self.arrived_at = clocks.monotonic;
             self.unchecked = state.services().map(|service| service.id).collect();
         }
-        let is_recent = |at: &Timestamp| *at <= clocks.now && clocks.now.since(*at) < RATE_WINDOW;
-        self.moves.retain(is_recent);
-        let Ok(mut decided) = contain(|| self.follow_plans(Round::new(state, cache, clocks, has_memory))) else {
+        self.moves
+            .retain(|at| *at <= clocks.now && clocks.now.since(*at) < RATE_WINDOW);
+        let mut round = Round::new(state, cache, clocks, checks.has_memory);
+        // The first cause that writes anything takes the round.
+        let planned = contain(|| {
+            self.make_room(&mut round);
+            if round.moved.is_empty() {
+                self.consolidate(&mut round);
+            }
+        });
+        if planned.is_err() {
             // The planner has left its tentative moves in the cache, and would panic again.
-            *cache = SchedulerCache::from_state(state);
+            *round.cache = SchedulerCache::from_state(state);
             self.consolidator = None;
             return Vec::new();
-        };
-        if !decided.is_empty() {
-            return decided;
         }
+        if round.writes.is_empty() {
+            self.balance(&mut round, checks.admits);
+        }
+        self.moves.extend(std::iter::repeat_n(clocks.now, round.moved.len()));
+        round.writes
+    }
+
+    /// Returns how many more moves may start in this round at the rate of a policy.
+    fn moves_left(&self, round: &Round<'_>, policy: Rebalance) -> usize {
+        rate_limit(policy)
+            .moves
+            .saturating_sub(self.moves.len() + round.moved.len())
+    }
+
+    /// Makes room for a pending replica. A user waits for that, so it has the highest rate.
+    fn make_room(&mut self, round: &mut Round<'_>) {
+        if self.room.has_work() {
+            let moves_max = self.moves_left(round, Rebalance::Aggressive);
+            self.room.decide(round, moves_max);
+        }
+    }
+
+    /// Empties nodes. A user waits for a one-time run, so that has the highest rate.
+    fn consolidate(&mut self, round: &mut Round<'_>) {
+        let cluster_policy = round.state.cluster().map(|cluster| cluster.config.rebalance);
+        let is_run = self.consolidator.as_ref().is_some_and(Consolidator::is_run);
+        let policy = match is_run || cluster_policy == Some(Rebalance::Aggressive) {
+            true => Rebalance::Aggressive,
+            false => Rebalance::Conservative,
+        };
+        let moves_max = self.moves_left(round, policy);
+        if let Some(consolidator) = &mut self.consolidator
+            && consolidator.has_work()
+        {
+            consolidator.decide(round, moves_max, rate_limit(policy).settled);
+        }
+    }
+
+    /// Checks the next services for a replica that another node would suit better.
+    fn balance(&mut self, round: &mut Round<'_>, admits: Admits<'_>) {
+        let state = round.state;
         for id in self.next_services() {
-            let finding = state.service(id).map_or(Finding::Settled, |service| {
-                self.check_service(state, service, cache, (clocks, admits))
-            });
-            match finding {
+            let service = state.service(id);
+            match service.map_or(Finding::Settled, |service| self.check_service(round, service, admits)) {
                 Finding::Later => {}
                 Finding::Settled => {
                     self.unchecked.remove(&id);
                 }
-                Finding::Move(found) => {
-                    let (replica, target) = *found;
+                Finding::Move { replica, target } => {
                     // Services that all react to the same load would overshoot together, and then move back.
-                    if target.is_for_load && (!decided.is_empty() || is_load_changing(state, clocks.now)) {
-                        continue;
+                    let must_wait =
+                        target.is_for_load && (!round.moved.is_empty() || is_load_changing(state, round.clocks.now));
+                    if !must_wait {
+                        round.start(replica, RelocationRequest::new(RelocationCause::Balance, target.reason));
                     }
-                    self.moves.push(clocks.now);
-                    decided.push(ops(
-                        state,
-                        &replica,
-                        RelocationRequest::new(RelocationCause::Balance, target.reason),
-                    ));
                 }
             }
         }
-        decided
-    }
-
-    /// Makes room, or else consolidates. Someone waits for room and for a one-time run, so they have the highest rate.
-    fn follow_plans(&mut self, mut round: Round<'_>) -> Vec<(Precondition, Vec<Op>)> {
-        let fastest = rate_limit(Rebalance::Aggressive);
-        if self.room.has_work() {
-            self.room
-                .decide(&mut round, fastest.moves.saturating_sub(self.moves.len()));
-        }
-        if let Some(consolidator) = &mut self.consolidator
-            && consolidator.has_work()
-            && round.moved.is_empty()
-        {
-            let is_aggressive = round
-                .state
-                .cluster()
-                .is_some_and(|cluster| cluster.config.rebalance == Rebalance::Aggressive);
-            let pace = match is_aggressive || consolidator.is_run() {
-                true => fastest,
-                false => rate_limit(Rebalance::Conservative),
-            };
-            consolidator.decide(&mut round, pace.moves.saturating_sub(self.moves.len()), pace.settled);
-        }
-        self.moves
-            .extend(std::iter::repeat_n(round.clocks.now, round.moved.len()));
-        round.writes
     }
 
     /// Selects the next services in round-robin order.
@@ -221,32 +234,48 @@ impl Rebalancer {
         services
     }
 
-    fn check_service(
-        &self,
-        state: &State,
-        service: &Service,
-        cache: &mut SchedulerCache,
-        (clocks, admits): (Clocks, Admits<'_>),
-    ) -> Finding {
+    fn check_service<'a>(&self, round: &mut Round<'a>, service: &Service, admits: Admits<'_>) -> Finding<'a> {
+        let state = round.state;
+        let clocks = round.clocks;
         let mode = rebalance_policy(state, service);
         if mode == Rebalance::Off || check_service_movable(state, service).is_err() {
             return Finding::Settled;
         }
-        let pace = rate_limit(mode);
-        let too_early = clocks.monotonic.saturating_sub(self.arrived_at) < pace.settled;
-        if too_early || self.moves.len() >= pace.moves || !is_stable(state, service) {
+        let too_early = clocks.monotonic.saturating_sub(self.arrived_at) < rate_limit(mode).settled;
+        if too_early || self.moves_left(round, mode) == 0 || !is_stable(state, service) {
             return Finding::Later;
         }
         for replica in move_candidates(state, service.id) {
-            if let Some(target) = cache.rebalance_target(replica, mode, clocks.now)
+            if let Some(target) = round.cache.rebalance_target(replica, mode, clocks.now)
                 && admits(service.id, target.node)
                 && let Some(home) = replica.node
-                && !cache.required_replicas(state, home).contains(&replica.id)
+                && !round.cache.required_replicas(state, home).contains(&replica.id)
             {
-                return Finding::Move(Box::new((replica.clone(), target)));
+                return Finding::Move { replica, target };
             }
         }
         Finding::Settled
+    }
+}
+
+/// Returns the labels of a node that accepts replicas.
+fn schedulable_labels(object: Option<&Object>) -> Option<&BTreeMap<String, String>> {
+    match object {
+        Some(Object::Node(node)) if node.is_schedulable() => Some(&node.labels),
+        _ => None,
+    }
+}
+
+/// Whether a change of the cluster record affects where replicas should run.
+fn has_new_rules(before: Option<&Object>, after: Option<&Object>) -> bool {
+    match (before, after) {
+        (Some(Object::Cluster(before)), Some(Object::Cluster(after))) => {
+            before.config.placement != after.config.placement
+                || before.config.rebalance != after.config.rebalance
+                || before.config.consolidation.enabled != after.config.consolidation.enabled
+        }
+        (Some(Object::Cluster(_)), _) | (_, Some(Object::Cluster(_))) => true,
+        _ => false,
     }
 }
 
@@ -260,23 +289,29 @@ fn is_load_changing(state: &State, now: Timestamp) -> bool {
         .any(|relocation| now.since(relocation.since) < RATE_WINDOW)
 }
 
+/// The serving replicas of one service on one node.
+#[derive(Default)]
+struct NodeShare<'a> {
+    serving: usize,
+    /// The movable one with the highest slot, which is the most dispensable.
+    candidate: Option<&'a Replica>,
+}
+
 /// Returns one movable replica per node, starting with the nodes that have the most.
 fn move_candidates(state: &State, service: ServiceId) -> Vec<&Replica> {
-    let mut nodes: std::collections::BTreeMap<NodeId, (usize, Option<&Replica>)> = std::collections::BTreeMap::new();
+    let mut shares: BTreeMap<NodeId, NodeShare<'_>> = BTreeMap::new();
     for replica in state.replicas_of(service).filter(|replica| replica.is_endpoint()) {
         let Some(node) = replica.node else { continue };
-        let (count, chosen) = nodes.entry(node).or_default();
-        *count += 1;
-        if check_movable(state, replica).is_ok() {
-            // The highest slot is the most dispensable.
-            let higher = chosen.is_none_or(|known| known.slot < replica.slot);
-            *chosen = if higher { Some(replica) } else { *chosen };
+        let share = shares.entry(node).or_default();
+        share.serving += 1;
+        if share.candidate.is_none_or(|known| known.slot < replica.slot) && check_movable(state, replica).is_ok() {
+            share.candidate = Some(replica);
         }
     }
-    let mut nodes: Vec<(usize, Option<&Replica>)> = nodes.into_values().collect();
-    nodes.sort_by_key(|(count, _)| std::cmp::Reverse(*count));
-    let chosen = nodes.into_iter().filter_map(|(_, replica)| replica);
-    chosen.take(NODES_PER_SERVICE).collect()
+    let mut shares: Vec<NodeShare<'_>> = shares.into_values().collect();
+    shares.sort_by_key(|share| Reverse(share.serving));
+    let candidates = shares.into_iter().filter_map(|share| share.candidate);
+    candidates.take(NODES_PER_SERVICE).collect()
 }
 
 #[cfg(test)]
@@ -367,9 +402,11 @@ mod tests {
                 if !self.rebalancer.is_due(clocks.monotonic) {
                     continue;
                 }
-                let decided =
-                    self.rebalancer
-                        .decide(&self.state, &mut self.cache, clocks, (&|_, _| true, &|_, _| true));
+                let checks = TargetChecks {
+                    admits: &|_, _| true,
+                    has_memory: &|_, _| true,
+                };
+                let decided = self.rebalancer.decide(&self.state, &mut self.cache, clocks, checks);
                 moves += decided.len();
                 let ops = decided.into_iter().flat_map(|(_, ops)| ops).collect();
                 self.write(second, ops);

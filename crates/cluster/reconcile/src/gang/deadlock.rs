@@ -3,18 +3,16 @@
 //! **Invariant:** a gang is stopped only within its disruption budgets, and only if one of at least its priority then becomes complete.
 //! **Invariant:** of two incomplete gangs, at least one may stop the other.
 
-use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
 use gantry_model::object::{Availability, Replica, StopCause, StopReason};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::GANG_REPLICAS_MAX;
 use gantry_model::{ReplicaId, ServiceId};
-use gantry_scheduler::{GangRoom, SchedulerCache};
-use gantry_state::{Op, State};
+use gantry_scheduler::{BudgetRefusal, Disruption, Disruptions, GangRoom, RoomMeans, SchedulerCache, Stop};
+use gantry_state::State;
 
-use super::{GangPlan, Group, WaitingGang, waiting_gangs};
-use crate::budget::{exceeded_by, protects_unready, shared};
+use super::{GangPlan, Group, Search, WaitingGang, waiting_gangs};
 use crate::plan::View;
 
 /// Maximum number of other gangs that one search examines. Each may cost two copies of the scheduler cache.
@@ -22,13 +20,18 @@ const CANDIDATES_MAX: usize = 16;
 
 impl WaitingGang<'_> {
     /// Adds the stops after which the overdue group fits, or explains that a budget forbids them.
-    pub(super) fn break_deadlock(&self, view: &View<'_>, cache: &SchedulerCache, group: &Group, plan: &mut GangPlan) {
+    pub(super) fn break_deadlock(&self, search: Search<'_>, group: &Group, plan: &mut GangPlan) {
+        let Search {
+            view,
+            cache,
+            disruptions,
+        } = search;
         let candidates = self.candidates(view, cache);
         let all: Vec<&WaitingGang<'_>> = candidates.iter().collect();
         if room_without(view, cache, group, &all).is_none() {
             return;
         }
-        let mut victims = within_budgets(view.state, &all);
+        let mut victims = within_budgets(view.state, disruptions, &all);
         let Some(mut room) = room_without(view, cache, group, &victims) else {
             for why in plan
                 .decisions
@@ -46,11 +49,16 @@ impl WaitingGang<'_> {
                 None => victims.insert(index, spared),
             }
         }
-        if victims.iter().any(|victim| victim.can_recover(view, cache)) {
+        if victims.iter().any(|victim| victim.can_recover(search)) {
             return;
         }
+        let mut disruptions = disruptions.clone();
         for victim in victims {
-            victim.stop(view.state, plan);
+            let stops = victim.request_stops(view.state, &mut disruptions);
+            victim.stop(
+                stops.expect("the budgets have allowed these gangs and others to stop"),
+                plan,
+            );
         }
         plan.room = Some(room);
     }
@@ -111,32 +119,33 @@ impl WaitingGang<'_> {
     }
 
     /// Whether the gang has room, and only has not been decided since.
-    fn can_recover(&self, view: &View<'_>, cache: &SchedulerCache) -> bool {
+    fn can_recover(&self, search: Search<'_>) -> bool {
         let [completing, ..] = self.groups();
-        cache
-            .find_gang_room(view.state, &completing.requests, completing.needed, &[], view.now)
+        search
+            .room_by_preemption(&completing.requests, completing.needed)
             .is_some()
     }
 
-    fn stop(&self, state: &State, plan: &mut GangPlan) {
+    /// Requests the stops of all running replicas. After a refusal, `disruptions` still has the stops that preceded it.
+    fn request_stops(&self, state: &State, disruptions: &mut Disruptions) -> Result<Vec<Stop>, BudgetRefusal> {
+        self.slots
+            .running
+            .iter()
+            .map(|replica| disruptions.request_stop(state, replica, Disruption::Eviction))
+            .collect()
+    }
+
+    fn stop(&self, stops: Vec<Stop>, plan: &mut GangPlan) {
         let message = format!(
             "gang {} is incomplete, and another gang needs its room to become complete",
             self.name
         );
         let reason = StopReason::new(StopCause::Evicted, message);
-        for replica in &self.slots.running {
-            plan.stops.push(Op::SetDesiredState {
-                replica: replica.id,
-                // Even an unready replica may be in the routes.
-                desired: Desired::Drain,
-                reason: reason.clone(),
-            });
+        for stop in stops {
+            // Even an unready replica may be in the routes.
+            plan.stops.push(stop.into_op(Desired::Drain, reason.clone()));
         }
-        for member in &self.members {
-            plan.disrupted.insert(member.id);
-            plan.disrupted
-                .extend(shared(state, member).into_iter().flat_map(|budget| budget.members));
-        }
+        plan.disrupted.extend(self.members.iter().map(|member| member.id));
     }
 }
 
@@ -171,24 +180,28 @@ fn room_without(
     }
     let running = gangs.iter().flat_map(|gang| &gang.slots.running);
     let leaving: Vec<ReplicaId> = running.map(|replica| replica.id).collect();
-    cache.find_gang_room(view.state, &group.requests, group.needed, &leaving, view.now)
+    cache.find_gang_room(
+        view.state,
+        &group.requests,
+        group.needed,
+        RoomMeans::ExitOf(&leaving),
+        view.now,
+    )
 }
 
 /// Selects gangs that the disruption budgets allow to stop together.
-fn within_budgets<'a, 'b>(state: &State, gangs: &[&'a WaitingGang<'b>]) -> Vec<&'a WaitingGang<'b>> {
+fn within_budgets<'a, 'b>(
+    state: &State,
+    disruptions: &Disruptions,
+    gangs: &[&'a WaitingGang<'b>],
+) -> Vec<&'a WaitingGang<'b>> {
+    let mut charged = disruptions.clone();
     let mut allowed = Vec::new();
     for &gang in gangs {
-        allowed.push(gang);
-        let stopped: Vec<&Replica> = allowed.iter().flat_map(|other| &other.slots.running).copied().collect();
-        let is_protected = gang.members.iter().any(|member| {
-            let is_unmet = OnceCell::new();
-            exceeded_by(state, member, &stopped).is_some()
-                || state
-                    .replicas_of(member.id)
-                    .any(|replica| protects_unready(state, member, replica, &is_unmet))
-        });
-        if is_protected {
-            allowed.pop();
+        let mut attempt = charged.clone();
+        if gang.request_stops(state, &mut attempt).is_ok() {
+            charged = attempt;
+            allowed.push(gang);
         }
     }
     allowed

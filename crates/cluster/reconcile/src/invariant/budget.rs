@@ -1,21 +1,18 @@
 //! Drains, relocations, preemption and rollouts together respect the disruption budget.
 
+use std::collections::BTreeSet;
+
+use gantry_model::object::Slot;
 use gantry_model::spec::{Amount, Replacement};
-use gantry_state::SharedBudgetStatus;
+use gantry_scheduler::{Disruptions, is_available};
 
 use super::Step;
-use crate::budget::{shared, stops_first};
+use crate::budget::stops_first;
 use crate::desired::wanted;
 
 pub(super) fn check(step: &Step<'_>) -> Option<String> {
     let spec = &step.service.spec;
-    // Evictions follow the shared budgets, which may allow more than the service's own.
-    let is_shared = |status: &SharedBudgetStatus| {
-        let allowed = Amount::Count(status.wanted.saturating_sub(status.required));
-        let is_partial = Some(status.wanted) != spec.mode.slots();
-        status.members.len() > 1 || is_partial || spec.placement.max_unavailable != Some(allowed)
-    };
-    if shared(step.before, step.service).iter().any(is_shared) {
+    if follows_other_counts(step) {
         return None;
     }
     // A budget changed by this same write, as in a rollback, was unknown to the other decisions in it.
@@ -32,7 +29,8 @@ pub(super) fn check(step: &Step<'_>) -> Option<String> {
         .max_unavailable
         .filter(|_| !spec.mode.is_job() && !step.service.deleting && step.service.suspension.is_none())?;
     let slots = wanted(step.after, step.service).slots;
-    let [before, after] = [step.before, step.after].map(|state| slots.difference(&step.serving(state)).count());
+    let before = slots.difference(&available_before(step)).count();
+    let after = slots.difference(&step.serving(step.after)).count();
     let least = u32::from(stops_first(step.before, step.service));
     let allowed = budget.of(u32::try_from(slots.len()).ok()?).max(least);
     (after > before && after > allowed as usize).then(|| {
@@ -42,4 +40,22 @@ pub(super) fn check(step: &Step<'_>) -> Option<String> {
             step.service.object()
         )
     })
+}
+
+/// Whether evictions follow a shared budget that may allow more than the service's own.
+fn follows_other_counts(step: &Step<'_>) -> bool {
+    let spec = &step.service.spec;
+    let mut disruptions = Disruptions::default();
+    spec.placement.shared_budgets.iter().any(|budget| {
+        let status = disruptions.shared_status(step.before, step.service, budget);
+        let has_other_slots = Some(status.wanted) != spec.mode.slots();
+        has_other_slots || spec.placement.max_unavailable != Some(Amount::Count(status.allowed()))
+    })
+}
+
+/// Returns the slots that served before the decision, and whose eviction had not been granted yet.
+fn available_before(step: &Step<'_>) -> BTreeSet<Slot> {
+    let replicas = step.before.replicas_of(step.service.id);
+    let available = replicas.filter(|replica| is_available(step.before, replica));
+    available.map(|replica| replica.slot).collect()
 }

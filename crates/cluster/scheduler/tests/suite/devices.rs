@@ -177,7 +177,7 @@ fn preemption_frees_one_device() {
     request.may_preempt = true;
     let preemption = cluster
         .cache
-        .preempt(&cluster.state, &request, NOW)
+        .preempt(&cluster.state, &mut Default::default(), &request, NOW)
         .expect("it preempts");
     assert_eq!(preemption.victims, [ReplicaId(1), ReplicaId(3)]);
 }

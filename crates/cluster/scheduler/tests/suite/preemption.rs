@@ -6,7 +6,7 @@ use gantry_model::object::{Node, NodeStatus, Slot};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{Amount, Mode, Preference, ServiceAffinity, ServiceAffinityRule, ServiceSpec, SharedBudget};
 use gantry_model::{ByteSize, MilliCpu, NodeId, ReplicaId};
-use gantry_scheduler::{Preemption, Request, SchedulerCache};
+use gantry_scheduler::{Disruptions, Preemption, Request, SchedulerCache};
 use gantry_state::{Object, Op, State};
 use proptest::prelude::{Just, prop_assert, prop_oneof, proptest};
 use proptest::strategy::Strategy;
@@ -51,7 +51,7 @@ fn preempt(state: &State, wants: &ServiceSpec) -> Option<Preemption> {
     let request = request(900, 900, wants);
     let refused = cache.place(std::slice::from_ref(&request), NOW)[0].result.is_err();
     assert!(refused, "the request fits without preemption");
-    cache.preempt(state, &request, NOW)
+    cache.preempt(state, &mut Disruptions::default(), &request, NOW)
 }
 
 fn victims(preemption: Option<Preemption>) -> Vec<u64> {
@@ -123,7 +123,10 @@ fn preemption_does_not_cascade() {
     let wants = sized(1000, 10);
     let mut request = request(900, 900, &wants);
     request.may_preempt = false;
-    assert_eq!(SchedulerCache::from_state(&state).preempt(&state, &request, NOW), None);
+    assert_eq!(
+        SchedulerCache::from_state(&state).preempt(&state, &mut Disruptions::default(), &request, NOW),
+        None
+    );
 }
 
 #[test]
@@ -253,7 +256,12 @@ fn two_requests_do_not_share_freed_capacity() {
     let state = cluster(&[node(1)], &[(1, 10, sized(2000, 0)), (1, 11, sized(2000, 0))]);
     let mut cache = SchedulerCache::from_state(&state);
     let first = cache
-        .preempt(&state, &request(900, 900, &sized(1000, 10)), NOW)
+        .preempt(
+            &state,
+            &mut Disruptions::default(),
+            &request(900, 900, &sized(1000, 10)),
+            NOW,
+        )
         .expect("one replica is preempted");
     assert_eq!(first.ops(&state).len(), 1);
     assert!(
@@ -264,7 +272,12 @@ fn two_requests_do_not_share_freed_capacity() {
         "{}",
         first.reason
     );
-    let larger = cache.preempt(&state, &request(901, 901, &sized(4000, 10)), NOW);
+    let larger = cache.preempt(
+        &state,
+        &mut Disruptions::default(),
+        &request(901, 901, &sized(4000, 10)),
+        NOW,
+    );
     assert_eq!(
         victims(larger).len(),
         1,
@@ -305,7 +318,7 @@ proptest! {
         let mut cache = SchedulerCache::from_state(&state);
         let incoming = wanted_request(milli, priority);
         let placed = cache.clone().place(std::slice::from_ref(&incoming), NOW)[0].result.is_ok();
-        let found = if placed { None } else { cache.preempt(&state, &incoming, NOW) };
+        let found = if placed { None } else { cache.preempt(&state, &mut Disruptions::default(), &incoming, NOW) };
         let Some(found) = found else { return Ok(()) };
         prop_assert!(!found.victims.is_empty());
         let mut after = state.clone();

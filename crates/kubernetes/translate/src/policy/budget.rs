@@ -1,16 +1,16 @@
-//! PodDisruptionBudgets. Each is a shared budget of the services that it selects. An eviction checks its status, which also counts
-//! DaemonSets.
+//! PodDisruptionBudgets. Each is a shared budget of the services that it selects. [`PodBudget`] counts it for its status and
+//! for evictions.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use gantry_kube_objects::json::parse_time;
 use gantry_kube_objects::selector::LabelSelector;
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
-use gantry_model::object::{Replica, Service, Slot};
+use gantry_model::object::{RelocationCause, Replica, Service};
 use gantry_model::phase::Phase;
-use gantry_model::spec::{Amount, Mode, ServiceSpec, SharedBudget};
+use gantry_model::spec::{Amount, ServiceSpec, SharedBudget};
 use gantry_model::{DurationMs, ServiceId, Timestamp};
+use gantry_scheduler::{BudgetStatus, Disruption, Disruptions, PodBudget, PodRefusal, Stop, is_available};
 use gantry_state::{Key, Object, Op, State};
 use serde_json::{Value, json};
 
@@ -88,56 +88,20 @@ pub(super) fn stored_status(budget: &Value) -> Value {
     status
 }
 
-/// Whether a budget refers to the counts that workloads want. Nothing states that count for a Job, or for pods without a workload.
-fn is_relative(budget: &Value) -> bool {
-    let has_limit = budget.has("spec.maxUnavailable") || budget.has("spec.minAvailable");
-    has_limit && to_native(budget).is_relative()
-}
-
-fn is_job(service: &Service) -> bool {
-    service.spec.mode.is_job() && service.metadata.single_replica.is_none()
+/// Counts the pods of a budget.
+fn count_pods(state: &State, budget: &Value) -> PodBudget {
+    let selector = selector(budget);
+    let selected = services(state, budget.text("metadata.namespace")).filter(|service| {
+        !service.deleting
+            && service.spec.cron.is_none()
+            && selects_any(state, &selector, Some(service.id), &service.spec)
+    });
+    PodBudget::new(state, to_native(budget), selected)
 }
 
 pub(super) fn status(state: &State, budget: &Value) -> Value {
-    let is_relative = is_relative(budget);
-    let mut expected = 0_u32;
-    let mut healthy = 0_u32;
-    let selector = selector(budget);
-    let is_selected = |service: &&Service| {
-        !service.deleting
-            && service.spec.cron.is_none()
-            && (!is_relative || !is_job(service))
-            && selects_any(state, &selector, Some(service.id), &service.spec)
-    };
-    for service in services(state, budget.text("metadata.namespace")).filter(is_selected) {
-        let number = |is_counted: &dyn Fn(&Replica) -> bool| {
-            let counted = state.replicas_of(service.id).filter(|replica| is_counted(replica));
-            let counted = counted.filter(|replica| selector.matches(&state.replica_labels(replica)));
-            // A pod and its successor count once, because the old one stops without consulting the budget.
-            let slots: BTreeSet<Slot> = counted.map(|replica| replica.slot).collect();
-            u32::try_from(slots.len()).unwrap_or(u32::MAX)
-        };
-        expected = expected.saturating_add(match service.spec.mode {
-            _ if is_relative
-                && service
-                    .metadata
-                    .single_replica
-                    .as_ref()
-                    .is_some_and(|single| single.is_adoptable) =>
-            {
-                0
-            }
-            Mode::Replicated { .. } => state.selected_slots(service, &selector),
-            Mode::Global | Mode::ReplicatedJob { .. } | Mode::GlobalJob => number(&Replica::is_active),
-        });
-        healthy = healthy.saturating_add(number(&|replica| is_healthy(state, replica)));
-    }
-    let desired = to_native(budget).required(expected);
-    let allowed = if expected == 0 {
-        0
-    } else {
-        healthy.saturating_sub(desired)
-    };
+    let counts = count_pods(state, budget).status();
+    let allowed = counts.remaining();
     let generation = budget.at("metadata.generation");
     let (holds, reason) = if allowed > 0 {
         ("True", "SufficientPods")
@@ -151,90 +115,106 @@ pub(super) fn status(state: &State, budget: &Value) -> Value {
     let mut conditions = vec![condition];
     conditions.extend_from_slice(budget.items("status.conditions"));
     let mut status = json!({
-        "observedGeneration": generation, "disruptionsAllowed": allowed, "currentHealthy": healthy, "desiredHealthy": desired,
-        "expectedPods": expected, "conditions": conditions,
+        "observedGeneration": generation, "disruptionsAllowed": allowed, "currentHealthy": counts.serving,
+        "desiredHealthy": counts.required, "expectedPods": counts.wanted, "conditions": conditions,
     });
     status.set_or_omit("disruptedPods", budget.at("status.disruptedPods").clone());
     status
 }
 
-/// Returns why a replica cannot be evicted now. Otherwise, makes the write conflict with other evictions under the same budget.
-/// `pod_named` finds the replica of a pod in its namespace. Fails with 500, as Kubernetes does, if several budgets select the replica.
-pub(crate) fn eviction_blocker(
+/// Finds the replica of a pod in the namespace of an eviction.
+type PodLookup<'a> = &'a dyn Fn(&State, &str) -> Option<Replica>;
+
+/// Why an eviction is not granted.
+pub(crate) enum EvictionError {
+    /// A budget forbids it for now, for this reason.
+    Refused(String),
+    /// Retrying does not help.
+    Failed(Status),
+}
+
+/// Grants the eviction of a replica, and makes the write conflict with other evictions under the same budget.
+pub(crate) fn request_eviction(
     write: &mut Write<'_>,
     replica: &Replica,
-    pod_named: &dyn Fn(&State, &str) -> Option<Replica>,
-) -> Result<Option<String>, Status> {
+    pod_named: PodLookup<'_>,
+) -> Result<Stop, EvictionError> {
     let state = write.state().clone();
-    let service = state
-        .service(replica.service)
-        .filter(|service| !service.spec.source.is_empty());
-    if service.is_none() {
-        return Ok(gantry_reconcile::eviction_blocker(&state, replica));
+    let Some(budget) = protecting_budget(&state, replica).map_err(EvictionError::Failed)? else {
+        // A Compose service may have a budget of its own.
+        let granted = Disruptions::default().request_stop(&state, replica, Disruption::Eviction);
+        return granted.map_err(|refusal| EvictionError::Refused(refusal.to_string()));
+    };
+    let key = ObjectKey::of(&budget);
+    let pods = count_pods(&state, &budget);
+    let announced = announced_evictions(write, &budget, replica, pod_named);
+    let stop = pods
+        .evict(&state, replica, announced)
+        .map_err(|refusal| EvictionError::Refused(describe_refusal(refusal, &key.name, pods.status(), announced)))?;
+    if let Some(stored) = document::stored(&state, ResourceType::named(KIND), &key)
+        && is_available(&state, replica)
+    {
+        write.depend_on(Key::Resource(stored.key()));
+        write
+            .add_ops(vec![Op::put(stored.clone())])
+            .map_err(EvictionError::Failed)?;
     }
-    if !replica.is_active() || replica.observed.phase != Phase::Running || replica.relocation_reason().is_some() {
+    Ok(stop)
+}
+
+/// Returns the budget that selects a running pod, unless its eviction was granted before. Fails with 500, as Kubernetes does, if
+/// there are several.
+fn protecting_budget(state: &State, replica: &Replica) -> Result<Option<Value>, Status> {
+    let is_pod = state
+        .service(replica.service)
+        .is_some_and(|service| !service.spec.source.is_empty());
+    let is_running = replica.is_active() && replica.observed.phase == Phase::Running;
+    let cause = replica.relocation().map(|relocation| relocation.request.cause);
+    if !is_pod || !is_running || cause == Some(RelocationCause::Eviction) {
         return Ok(None);
     }
     let labels = state.replica_labels(replica);
-    let mut budgets = active(&state, KIND, replica.namespace.as_str());
+    let mut budgets = active(state, KIND, replica.namespace.as_str());
     budgets.retain(|budget| selector(budget).matches(&labels));
-    let budget = match budgets.as_slice() {
-        [] => return Ok(None),
-        [budget] => budget,
-        several => {
-            let names = Vec::from_iter(several.iter().map(|budget| budget.text("metadata.name"))).join(", ");
-            let message = format!(
-                "the pod has more than one PodDisruptionBudget ({names}): change their selectors, or delete the pod"
-            );
-            return Err(Status::new(500, "InternalError", message));
-        }
-    };
-    let status = status(&state, budget);
-    let [allowed, current, desired] =
-        ["disruptionsAllowed", "currentHealthy", "desiredHealthy"].map(|field| status.integer(field).unwrap_or(0));
-    let is_always_allowed = to_native(budget).always_evicts_unready;
-    let is_uncounted = is_relative(budget) && service.is_some_and(is_job);
-    if !is_healthy(&state, replica) && (is_always_allowed || (current >= desired && desired > 0 && !is_uncounted)) {
-        return Ok(None);
+    if budgets.len() <= 1 {
+        return Ok(budgets.pop());
     }
-    if is_uncounted {
-        let name = budget.text("metadata.name");
-        return Ok(Some(format!(
-            "The disruption budget {name} allows no eviction from a Job unless minAvailable is a number"
-        )));
-    }
-    let is_announced = |(pod, since): &(String, String)| {
-        parse_time(since).is_some_and(|since| write.env.now().since(Timestamp(since)) < DISRUPTION_TIMEOUT)
-            && pod_named(&state, pod).is_some_and(|other| other.id != replica.id && is_healthy(&state, &other))
-    };
-    let announced = budget
-        .string_map("status.disruptedPods")
-        .into_iter()
-        .filter(is_announced)
-        .count();
-    let announced = i64::try_from(announced).unwrap_or(i64::MAX);
-    let key = ObjectKey::of(budget);
-    if allowed <= announced {
-        let name = &key.name;
-        return Ok(Some(match status.integer("expectedPods") {
-            Some(0) => format!("The disruption budget {name} selects no workload, so minAvailable must be a number"),
-            _ => format!(
-                "The disruption budget {name} needs {desired} healthy pods and has {} currently",
-                current - announced
-            ),
-        }));
-    }
-    if let Some(stored) = document::stored(&state, ResourceType::named(KIND), &key) {
-        write.depend_on(Key::Resource(stored.key()));
-        write.add_ops(vec![Op::put(stored.clone())])?;
-    }
-    Ok(None)
+    let names = Vec::from_iter(budgets.iter().map(|budget| budget.text("metadata.name"))).join(", ");
+    let message =
+        format!("the pod has more than one PodDisruptionBudget ({names}): change their selectors, or delete the pod");
+    Err(Status::new(500, "InternalError", message))
 }
 
-fn is_healthy(state: &State, replica: &Replica) -> bool {
-    replica.is_endpoint()
-        && replica.relocation_reason().is_none()
-        && replica.node.is_some_and(|node| state.is_ready(node))
+/// Counts the other available pods that a client has recently added to `disruptedPods`.
+fn announced_evictions(write: &Write<'_>, budget: &Value, replica: &Replica, pod_named: PodLookup<'_>) -> u32 {
+    let state = write.state();
+    let mut announced = 0;
+    for (pod, since) in budget.string_map("status.disruptedPods") {
+        let is_recent =
+            parse_time(&since).is_some_and(|since| write.env.now().since(Timestamp(since)) < DISRUPTION_TIMEOUT);
+        if is_recent
+            && pod_named(state, &pod).is_some_and(|other| other.id != replica.id && is_available(state, &other))
+        {
+            announced += 1;
+        }
+    }
+    announced
+}
+
+fn describe_refusal(refusal: PodRefusal, name: &str, counts: BudgetStatus, announced: u32) -> String {
+    match refusal {
+        PodRefusal::RelativeToJob => {
+            format!("The disruption budget {name} allows no eviction from a Job unless minAvailable is a number")
+        }
+        PodRefusal::Exhausted if counts.wanted == 0 => {
+            format!("The disruption budget {name} selects no workload, so minAvailable must be a number")
+        }
+        PodRefusal::Exhausted => format!(
+            "The disruption budget {name} needs {} healthy pods and has {} currently",
+            counts.required,
+            counts.serving.saturating_sub(announced)
+        ),
+    }
 }
 
 fn selector(budget: &Value) -> LabelSelector {

@@ -21,7 +21,7 @@ use serde_json::Value;
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, appearance, document, status_of};
 
 pub use autoscaler::usage::record_usage;
-pub(crate) use budget::eviction_blocker;
+pub(crate) use budget::{EvictionError, request_eviction};
 pub(crate) use limits::{LimitRanges, keep_defaults, limit_claim, show_defaults, with_defaults};
 pub(crate) use quota::{Quotas, authorize};
 

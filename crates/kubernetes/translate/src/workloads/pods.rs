@@ -21,6 +21,7 @@ use gantry_model::resource::Kind;
 use gantry_model::spec::{LABEL_COMPLETION_INDEX, Mode, PodNaming, ServiceSpec, pod_uid};
 use gantry_model::{Name, ServiceId, Timestamp};
 use gantry_reconcile::outlives_service;
+use gantry_scheduler::Stop;
 use gantry_state::{Change, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
 
@@ -326,7 +327,13 @@ impl Handler for Pods {
                 replica.is_active() && state.effective_spec(replica).is_some_and(|spec| !spec.mode.is_job())
             };
             if let Some(replica) = replica_named(&state, &key.namespace, &key.name).filter(runs_always) {
-                return eviction::stop(write, resource, replica, &DeleteOptions::default());
+                return eviction::stop(
+                    write,
+                    resource,
+                    replica,
+                    Stop::forced(replica.id),
+                    &DeleteOptions::default(),
+                );
             }
         }
         let update = metadata::Update {
@@ -348,22 +355,20 @@ impl Handler for Pods {
     ) -> Result<(), Status> {
         let state = write.state().clone();
         let key = ObjectKey::of(old);
-        let replica = replica_named(&state, &key.namespace, &key.name);
-        if let Some(replica) = replica.filter(|_| options.is_eviction) {
-            eviction::check_budget(write, resource, &key.name, replica)?;
-        }
-        if let Some(why) = replica.and_then(|replica| eviction::explain_unreachable(&state, replica)) {
+        let Some(replica) = replica_named(&state, &key.namespace, &key.name) else {
+            return service::delete_with_object(write, resource, old, options);
+        };
+        let stop = eviction::decide_stop(write, resource, &key.name, replica, options)?;
+        if let Some(why) = eviction::explain_unreachable(&state, replica) {
             write.warn(why);
         }
-        match replica.filter(|_| document::stored(&state, resource, &key).is_none()) {
-            Some(replica) => eviction::stop(write, resource, replica, options),
-            None => {
-                if let Some(replica) = replica.filter(|replica| options.is_eviction && replica.holds_resources()) {
-                    write.add_ops(vec![eviction::stop_operation(replica, options)])?;
-                }
-                service::delete_with_object(write, resource, old, options)
-            }
+        if document::stored(&state, resource, &key).is_none() {
+            return eviction::stop(write, resource, replica, stop, options);
         }
+        if options.is_eviction && replica.holds_resources() {
+            write.add_ops(vec![eviction::stop_operation(replica, stop, options)])?;
+        }
+        service::delete_with_object(write, resource, old, options)
     }
 }
 

@@ -6,7 +6,8 @@ use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::object::{Replica, Service};
 use gantry_model::phase::Desired;
 use gantry_model::resource::Resource;
-use gantry_state::{Change, Object as Record, Op, State};
+use gantry_scheduler::Stop;
+use gantry_state::{Change, Object as Record, State};
 use serde_json::Value;
 
 use super::history::{self, IS_REVISION, View};
@@ -172,16 +173,15 @@ fn update(
 }
 
 fn stop_pods(write: &mut Write<'_>, replicas: &[&Replica]) -> Result<(), Status> {
-    let stop = |replica: &&Replica| Op::SetDesiredState {
-        replica: replica.id,
-        desired: if replica.holds_resources() {
+    let stops = replicas.iter().map(|replica| {
+        let desired = if replica.holds_resources() {
             Desired::Drain
         } else {
             Desired::Stop
-        },
-        reason: "its ReplicaSet was deleted".into(),
-    };
-    write.add_ops(replicas.iter().map(stop).collect())
+        };
+        Stop::forced(replica.id).into_op(desired, "its ReplicaSet was deleted")
+    });
+    write.add_ops(stops.collect())
 }
 
 /// Removes a view from the history. While the workload needs its template, it returns with another uid, unless a submitted

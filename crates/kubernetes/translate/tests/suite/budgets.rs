@@ -1,5 +1,9 @@
 //! PodDisruptionBudgets and evictions.
 
+use gantry_kube_translate::workloads::pods::name_of;
+use gantry_model::object::{Relocation, RelocationCause, RelocationRequest};
+use gantry_state::Object;
+
 use crate::cluster::Cluster;
 
 const WEB: &str = "Deployment/web";
@@ -195,4 +199,19 @@ fn the_move_of_a_claim_waits_for_the_pods_of_other_workloads() {
         cluster.set_ready("c-0", false);
         assert!(blocker(&cluster, &["a"]).contains("2 are serving"), "{limit}");
     }
+}
+
+#[test]
+fn a_pod_that_is_being_rebalanced_stays_under_its_budget() {
+    let mut cluster = protected("spec: {minAvailable: 3}");
+    let mut moving = cluster.state().replicas().next().expect("a replica").clone();
+    let pod = name_of(cluster.state(), &moving);
+    moving.extra.relocation = Some(Box::new(Relocation {
+        since: cluster.now(),
+        request: RelocationRequest::new(RelocationCause::Balance, "n2 is better"),
+        cancelled: false,
+    }));
+    cluster.store([Object::Replica(moving)]);
+    assert_eq!(cluster.get(BUDGET)["status"]["currentHealthy"], 3);
+    assert_eq!(cluster.evict(&pod), Err(429));
 }

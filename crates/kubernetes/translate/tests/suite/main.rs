@@ -15,6 +15,7 @@ mod cron_jobs;
 mod csi_objects;
 mod csi_placement;
 mod deployments;
+mod disruptions;
 mod events;
 mod flow_control;
 mod gangs;

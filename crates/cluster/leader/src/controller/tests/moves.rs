@@ -154,8 +154,12 @@ impl Fixture {
         BTreeSet::from_iter(holding.map(|replica| replica.node)).len()
     }
 
-    fn is_idle(&self) -> bool {
-        !self.controller.rebalancer.is_due(DurationMs(self.ms + 60_000))
+    fn is_idle(&mut self) -> bool {
+        !self
+            .controller
+            .deciders
+            .rebalancer()
+            .is_due(DurationMs(self.ms + 60_000))
     }
 }
 

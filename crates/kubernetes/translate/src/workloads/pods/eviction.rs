@@ -7,22 +7,31 @@ use gantry_model::phase::Desired;
 use gantry_model::spec::ServiceSpec;
 use gantry_model::{DurationMs, NodeId};
 use gantry_reconcile::is_exclusive;
+use gantry_scheduler::Stop;
 use gantry_state::{Key, Op, State};
 use serde_json::json;
 
+use crate::policy::{EvictionError, request_eviction};
 use crate::workloads::{is_orphan, pods, service};
 use crate::{DeleteOptions, Write};
 
-/// Fails with 429, which clients retry, while a disruption budget forbids stopping the replica.
-pub(super) fn check_budget(
+/// Decides the stop of a pod's replica. A deletion forces it. An eviction fails with 429, which clients retry, while a disruption budget
+/// forbids it.
+pub(super) fn decide_stop(
     write: &mut Write<'_>,
     resource: &ResourceType,
     name: &str,
     replica: &Replica,
-) -> Result<(), Status> {
+    options: &DeleteOptions,
+) -> Result<Stop, Status> {
+    if !options.is_eviction {
+        return Ok(Stop::forced(replica.id));
+    }
     let pod_named = |state: &State, pod: &str| pods::replica_named(state, replica.namespace.as_str(), pod).cloned();
-    let Some(why) = crate::policy::eviction_blocker(write, replica, &pod_named)? else {
-        return Ok(());
+    let why = match request_eviction(write, replica, &pod_named) {
+        Ok(stop) => return Ok(stop),
+        Err(EvictionError::Failed(status)) => return Err(status),
+        Err(EvictionError::Refused(why)) => why,
     };
     let message = "Cannot evict pod as it would violate the pod's disruption budget.";
     let mut status = Status::new(429, "TooManyRequests", message).about(resource, name);
@@ -37,6 +46,7 @@ pub(super) fn stop(
     write: &mut Write<'_>,
     resource: &ResourceType,
     replica: &Replica,
+    stop: Stop,
     options: &DeleteOptions,
 ) -> Result<(), Status> {
     let state = write.state().clone();
@@ -61,7 +71,7 @@ pub(super) fn stop(
             RelocationRequest::new(RelocationCause::Eviction, "its pod was evicted"),
         )
     } else {
-        stop_operation(replica, options)
+        stop_operation(replica, stop, options)
     };
     // Writing the service makes concurrent evictions conflict.
     write.depend_on(Key::Service(service.id));
@@ -70,21 +80,19 @@ pub(super) fn stop(
 }
 
 /// Returns the operation that drains a replica, with the cause that its pod shows and its Job judges it by.
-pub(super) fn stop_operation(replica: &Replica, options: &DeleteOptions) -> Op {
-    Op::SetDesiredState {
-        replica: replica.id,
-        // A replica that is not ready now may be by the time this is committed.
-        desired: if replica.holds_resources() {
-            Desired::Drain
-        } else {
-            Desired::Stop
-        },
-        reason: if options.is_eviction {
-            StopReason::new(StopCause::Evicted, "its pod was evicted")
-        } else {
-            StopReason::new(StopCause::Deleted, "its pod was deleted")
-        },
-    }
+pub(super) fn stop_operation(replica: &Replica, stop: Stop, options: &DeleteOptions) -> Op {
+    // A replica that is not ready now may be by the time this is committed.
+    let desired = if replica.holds_resources() {
+        Desired::Drain
+    } else {
+        Desired::Stop
+    };
+    let reason = if options.is_eviction {
+        StopReason::new(StopCause::Evicted, "its pod was evicted")
+    } else {
+        StopReason::new(StopCause::Deleted, "its pod was deleted")
+    };
+    stop.into_op(desired, reason)
 }
 
 /// As in Kubernetes, a later request can only shorten the period.

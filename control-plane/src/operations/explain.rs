@@ -325,31 +325,35 @@ fn explain_drain(state: &State, node: &Node, now: Timestamp) -> ExplainReply {
     }
 }
 
-/// Explains a node, starting with its conditions and quarantined reports.
+/// Explains a node: its conditions and quarantined reports, and then what a drain has left on it, or else what its removal would do.
 fn explain_node(context: &Context, state: &State, node: &Node) -> ExplainReply {
-    let mut reply = explain_replicas_on(context, state, node);
+    let now = context.env.now();
+    if node.availability == Availability::Drain {
+        // `node drain --wait` prints the reasons as what remains, so those about reservations and heartbeats are left out.
+        let mut reply = explain_drain(state, node, now);
+        add_quarantined_reports(&mut reply, state, node);
+        conditions::add_for_node(&mut reply, node);
+        return reply;
+    }
+    let mut reply = explain_removal(state, node, now);
+    add_quarantined_reports(&mut reply, state, node);
+    conditions::add_reservation(&mut reply, state, node);
+    conditions::add_for_node(&mut reply, node);
+    conditions::add_for_down_node(&mut reply, node, now);
+    reply
+}
+
+fn add_quarantined_reports(reply: &mut ExplainReply, state: &State, node: &Node) {
     let quarantined = report::quarantined(state, &node.name).into_iter();
     let reasons = quarantined.take(report::QUARANTINE_EVENTS_MAX);
     reply
         .reasons
         .splice(0..0, reasons.map(|message| format!("quarantined {message}")));
-    if node.availability != Availability::Drain {
-        conditions::add_reservation(&mut reply, state, node);
-    }
-    conditions::add_for_node(&mut reply, node);
-    // Clients count the reasons of a drain as the replicas that remain.
-    if node.availability != Availability::Drain {
-        conditions::add_for_down_node(&mut reply, node, context.env.now());
-    }
-    reply
 }
 
-/// Explains the impact of removing the node or, if it is draining, which replicas remain.
-fn explain_replicas_on(context: &Context, state: &State, node: &Node) -> ExplainReply {
-    if node.availability == Availability::Drain {
-        return explain_drain(state, node, context.env.now());
-    }
-    let impacts = SchedulerCache::from_state(state).simulate_node_removal(state, &[node.id], context.env.now());
+/// Explains the impact of removing the node.
+fn explain_removal(state: &State, node: &Node, now: Timestamp) -> ExplainReply {
+    let impacts = SchedulerCache::from_state(state).simulate_node_removal(state, &[node.id], now);
     let moved: u32 = impacts.iter().map(|impact| impact.moved).sum();
     let unschedulable: u32 = impacts.iter().map(|impact| impact.unschedulable).sum();
     let moved = plural(moved, "replica");

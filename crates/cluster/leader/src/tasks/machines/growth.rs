@@ -6,6 +6,7 @@
 //!
 //! **Invariant:** a machine is added only if a pending replica is placed on it, and for a gang only if the gang then starts.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::identity;
 use std::net::Ipv4Addr;
@@ -17,7 +18,7 @@ use gantry_model::object::{
     Service, Slot,
 };
 use gantry_model::spec::Mode;
-use gantry_model::{DurationMs, Name, NodeId, ReplicaId, ServiceId, Timestamp};
+use gantry_model::{ByteSize, DurationMs, MilliCpu, Name, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_reconcile::{NoAcks, View, reconcile, waiting_gangs};
 use gantry_scheduler::{Decision, Request, SchedulerCache, StoredResidents};
 use gantry_state::State;
@@ -33,6 +34,8 @@ const ROOM_TIMEOUT: DurationMs = DurationMs::secs(120);
 const SEARCHES_MAX: usize = 32;
 /// The services share this many requests in one plan, but each has at least one.
 const REQUESTS_MAX: usize = 4096;
+/// The length of a node's subnet in a state without a cluster record.
+const NODE_PREFIX_DEFAULT: u8 = 24;
 
 /// What a pool can add.
 #[derive(Debug, Clone)]
@@ -203,21 +206,19 @@ impl<'a> Trial<'a> {
     fn make_room(&mut self, requests: &mut Vec<Request>) {
         let state = self.state;
         let now = self.now;
-        let may_wait = |request: &Request| {
-            let replica = state.replica(request.replica);
-            replica.is_some_and(|replica| now.since(replica.created_at) < ROOM_TIMEOUT)
-        };
         // While replicas move, their services are unstable, and a search would miss the rest of its plan.
         let served: BTreeSet<ServiceId> = state
             .replicas_in_transition()
             .filter_map(|replica| beneficiary(state, replica))
             .collect();
-        requests.retain(|request| !(served.contains(&request.service) && may_wait(request)));
+        requests.retain(|request| !(served.contains(&request.service) && may_wait_for_room(state, request, now)));
         let mut residents = StoredResidents::new(state);
         let mut without_room = BTreeSet::new();
         for _ in 0..SEARCHES_MAX {
-            let is_next = |request: &&Request| may_wait(request) && !without_room.contains(&request.service);
-            let Some(request) = requests.iter().find(is_next).cloned() else {
+            let mut untried = requests
+                .iter()
+                .filter(|request| !without_room.contains(&request.service));
+            let Some(request) = untried.find(|request| may_wait_for_room(state, request, now)).cloned() else {
                 return;
             };
             let found = self.cache.plan_room(&request, &mut residents, now);
@@ -279,7 +280,7 @@ impl<'a> Trial<'a> {
         }
     }
 
-    /// Returns the offer whose next machine takes the most, and of those the smallest, and then the first.
+    /// Returns the index of the offer with the best [`OfferRank`].
     fn best_offer(&mut self, requests: &[Request]) -> Option<usize> {
         let mut candidates = Vec::new();
         for index in 0..self.offers.len() {
@@ -294,11 +295,15 @@ impl<'a> Trial<'a> {
                 self.growth.needed.insert(machine.id);
                 self.growth.mismatches.insert(pool.name.clone(), evidence);
             } else if self.offers[index].vacancies > 0 {
-                let share = std::cmp::Reverse(share_of(&fitting, requests));
-                candidates.push((share, pool.template.cpu, pool.template.memory, index));
+                candidates.push(OfferRank {
+                    share: Reverse(Demand::of(fitting).share_of(Demand::of(requests))),
+                    cpu: pool.template.cpu,
+                    memory: pool.template.memory,
+                    index,
+                });
             }
         }
-        candidates.into_iter().min().map(|(.., index)| index)
+        candidates.into_iter().min().map(|rank| rank.index)
     }
 
     /// Returns an empty machine with the pool's settings on which no pending replica fits. Another one would not help either.
@@ -380,26 +385,58 @@ fn beneficiary(state: &State, replica: &Replica) -> Option<ServiceId> {
     Some(pending.service)
 }
 
-/// Returns the sum of the shares that `part` has of the number, the CPU and the memory of `whole`, in millionths.
-fn share_of(part: &[&Request], whole: &[Request]) -> u128 {
-    let part = totals(part.iter().copied());
-    let shares = part.into_iter().zip(totals(whole.iter()));
-    shares.map(|(part, whole)| part * 1_000_000 / whole.max(1)).sum()
+/// Orders the offers for the next machine, the best first: the one that takes the most of the pending replicas, then the smallest, and
+/// then the first.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct OfferRank {
+    share: Reverse<u128>,
+    cpu: MilliCpu,
+    memory: ByteSize,
+    index: usize,
 }
 
-fn totals<'r>(requests: impl Iterator<Item = &'r Request>) -> [u128; 3] {
-    requests.fold([0; 3], |[count, cpu, memory], request| {
-        let reserved = request.spec.reserved();
-        [
-            count + 1,
-            cpu + u128::from(reserved.0.0),
-            memory + u128::from(reserved.1.0),
-        ]
-    })
+/// The total reservations of some requests.
+#[derive(Debug, Clone, Copy, Default)]
+struct Demand {
+    replicas: u128,
+    cpu_millis: u128,
+    memory_bytes: u128,
+}
+
+impl Demand {
+    fn of<'r>(requests: impl IntoIterator<Item = &'r Request>) -> Self {
+        let mut total = Self::default();
+        for request in requests {
+            let (MilliCpu(cpu), ByteSize(memory)) = request.spec.reserved();
+            total.replicas += 1;
+            total.cpu_millis += u128::from(cpu);
+            total.memory_bytes += u128::from(memory);
+        }
+        total
+    }
+
+    /// Returns the sum of its shares of the replicas, the CPU and the memory of `whole`, in millionths.
+    fn share_of(self, whole: Self) -> u128 {
+        millionths(self.replicas, whole.replicas)
+            + millionths(self.cpu_millis, whole.cpu_millis)
+            + millionths(self.memory_bytes, whole.memory_bytes)
+    }
+}
+
+fn millionths(part: u128, whole: u128) -> u128 {
+    part * 1_000_000 / whole.max(1)
+}
+
+/// Whether a pending replica is young enough to wait for moves instead of getting a machine.
+fn may_wait_for_room(state: &State, request: &Request, now: Timestamp) -> bool {
+    let replica = state.replica(request.replica);
+    replica.is_some_and(|replica| now.since(replica.created_at) < ROOM_TIMEOUT)
 }
 
 fn hypothetical_node(state: &State, id: NodeId, template: &MachineTemplate) -> Node {
-    let prefix = state.cluster().map_or(24, |cluster| cluster.config.node_prefix);
+    let prefix = state
+        .cluster()
+        .map_or(NODE_PREFIX_DEFAULT, |cluster| cluster.config.node_prefix);
     Node {
         id,
         name: id.to_string(),

@@ -27,8 +27,46 @@ const HOLD_TIMEOUT: DurationMs = DurationMs::secs(10);
 const NAMESPACE_MOVES_MAX: usize = 2 * ROOM_MOVES_MAX;
 const NAMESPACE_WINDOW: DurationMs = DurationMs::secs(600);
 
-/// A service, and the only node for those of its replicas that have one. The replicas of such a group get room one after another.
-type Group = (ServiceId, Option<NodeId>);
+/// Pending replicas that get room one after another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Group {
+    service: ServiceId,
+    /// The only node that they can run on, if there is one.
+    node: Option<NodeId>,
+}
+
+/// The place of a group in the queue for searches. The least goes first, so the order of the fields is the rule: namespaces take
+/// turns in alphabetical order, and within one the group that has been due the longest.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Turn<'a> {
+    lap: Lap,
+    namespace: &'a Name,
+    due_at: DurationMs,
+    group: Group,
+}
+
+/// The trip through the namespaces in which one has its next turn.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Lap {
+    Current,
+    Next,
+}
+
+impl Lap {
+    fn of(namespace: &Name, last_served: Option<&Name>) -> Self {
+        match last_served {
+            Some(last) if namespace <= last => Self::Next,
+            Some(_) | None => Self::Current,
+        }
+    }
+}
+
+/// A recent move, which counts against the namespace that it was for.
+#[derive(Debug)]
+struct Charge {
+    at: Timestamp,
+    namespace: Name,
+}
 
 /// The first unschedulable replica of a group.
 #[derive(Debug)]
@@ -56,12 +94,14 @@ struct Hold {
 pub(crate) struct RoomMaker {
     waiting: BTreeMap<Group, Waiting>,
     holds: BTreeMap<NodeId, Hold>,
-    /// The recent moves, with the namespace that each was for.
-    charges: Vec<(Timestamp, Name)>,
+    charges: Vec<Charge>,
+    /// The namespace of the last search.
     last_namespace: Option<Name>,
     /// The state revision of the last change that can affect a search.
     changed_at: u64,
+    /// A waiting replica has not been searched for since that change.
     needs_search: bool,
+    /// See [`Self::take_released`].
     has_released: bool,
 }
 
@@ -72,7 +112,10 @@ impl RoomMaker {
             if let Some(relocation) = replica.relocation()
                 && let Some(beneficiary) = relocation.request.beneficiary.and_then(|id| state.replica(id))
             {
-                maker.charges.push((relocation.since, beneficiary.namespace.clone()));
+                maker.charges.push(Charge {
+                    at: relocation.since,
+                    namespace: beneficiary.namespace.clone(),
+                });
                 if let Some(node) = replica.node.filter(|_| is_pending(beneficiary)) {
                     maker.hold(node, beneficiary.id);
                 }
@@ -84,7 +127,10 @@ impl RoomMaker {
     /// Records a request that the scheduler has rejected.
     pub(crate) fn note_unschedulable(&mut self, state: &State, request: &Request) {
         let home = request.volumes.nodes.as_ref().and_then(|nodes| nodes.first().copied());
-        let group = (request.service, request.node.or(home));
+        let group = Group {
+            service: request.service,
+            node: request.node.or(home),
+        };
         let waiting = self.waiting.entry(group).or_insert_with(|| Waiting {
             request: request.clone(),
             rejected_at: state.revision(),
@@ -129,7 +175,7 @@ impl RoomMaker {
     pub(super) fn decide(&mut self, round: &mut Round<'_>, moves_max: usize) {
         let now = round.clocks.now;
         self.charges
-            .retain(|(at, _)| *at <= now && now.since(*at) < NAMESPACE_WINDOW);
+            .retain(|charge| charge.at <= now && now.since(charge.at) < NAMESPACE_WINDOW);
         self.expire_holds(round);
         self.apply_holds(round.state, round.cache);
         let Some((group, mut waiting)) = self
@@ -139,12 +185,12 @@ impl RoomMaker {
             return;
         };
         let namespace = &waiting.request.namespace;
-        let charged = self.charges.iter().filter(|(_, other)| other == namespace).count();
+        let moves_max = moves_max.min(self.moves_left_for(namespace));
         self.last_namespace = Some(namespace.clone());
         waiting.since = Some(round.clocks.monotonic);
         waiting.delay = (waiting.delay + waiting.delay).min(DELAY_MAX);
         match search(round, &waiting.request) {
-            Some(plan) if plan.moves.len() <= moves_max.min(NAMESPACE_MOVES_MAX.saturating_sub(charged)) => {
+            Some(plan) if plan.moves.len() <= moves_max => {
                 self.start(round, &waiting.request, &plan);
                 waiting.delay = DELAY;
             }
@@ -153,6 +199,11 @@ impl RoomMaker {
             None => waiting.searched_at = Some(round.state.revision()),
         }
         self.waiting.insert(group, waiting);
+    }
+
+    fn moves_left_for(&self, namespace: &Name) -> usize {
+        let charged = self.charges.iter().filter(|charge| charge.namespace == *namespace);
+        NAMESPACE_MOVES_MAX.saturating_sub(charged.count())
     }
 
     fn hold(&mut self, node: NodeId, beneficiary: ReplicaId) {
@@ -201,11 +252,16 @@ impl RoomMaker {
             let due_at = *waiting.since.get_or_insert(monotonic) + waiting.delay;
             if due_at <= monotonic && !served.contains(&waiting.request.service) {
                 let namespace = &waiting.request.namespace;
-                let has_had_turn = Some(namespace) <= self.last_namespace.as_ref();
-                due.push((has_had_turn, namespace, due_at, *group));
+                let lap = Lap::of(namespace, self.last_namespace.as_ref());
+                due.push(Turn {
+                    lap,
+                    namespace,
+                    due_at,
+                    group: *group,
+                });
             }
         }
-        due.into_iter().min().map(|(.., group)| group)
+        due.into_iter().min().map(|turn| turn.group)
     }
 
     /// Starts one move of each service in the plan. A later search finds the others again.
@@ -230,7 +286,10 @@ impl RoomMaker {
             let mut request = RelocationRequest::new(RelocationCause::Room, reason).with_target(planned.to);
             request.beneficiary = Some(waiting.replica);
             round.start(replica, request);
-            self.charges.push((round.clocks.now, waiting.namespace.clone()));
+            self.charges.push(Charge {
+                at: round.clocks.now,
+                namespace: waiting.namespace.clone(),
+            });
         }
         self.hold(plan.node, waiting.replica);
         self.apply_holds(state, round.cache);

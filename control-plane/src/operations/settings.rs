@@ -83,7 +83,11 @@ pub(super) async fn change(
             ))
         };
         let events = differences(&before.config, &after.config).map(event);
-        let write = Transaction::new(context.env.now(), put.into_iter().chain(events).collect());
+        let ops = put
+            .into_iter()
+            .chain(events)
+            .chain(gantry_leader::admission::end_move_backoffs(state, &after));
+        let write = Transaction::new(context.env.now(), ops.collect());
         Ok((after, write.requiring(unchanged(state, Key::Cluster)).into()))
     };
     context.commit_returning(decide).await

@@ -135,6 +135,17 @@ pub fn local_time(cron: &CronSpec, at: Timestamp) -> Option<String> {
     Some(zoned.strftime("%Y-%m-%d %H:%M %Z").to_string())
 }
 
+/// Formats a time for a message, to the second. It is in UTC, because the leader does not know the zone of the reader.
+pub(crate) fn utc_time(at: Timestamp) -> String {
+    let moment = i64::try_from(at.0)
+        .ok()
+        .and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    moment
+        .unwrap_or(jiff::Timestamp::MAX)
+        .strftime("%Y-%m-%d %H:%M:%S UTC")
+        .to_string()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -263,11 +263,11 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
     diagnosis
 }
 
-/// Describes the moves in progress.
+/// Describes the moves in progress, and those that were cancelled and may not be repeated yet.
 fn relocations(state: &State, replicas: &[&Replica]) -> Vec<String> {
     let moving = replicas
         .iter()
-        .filter(|replica| replica.is_active() && replica.relocation().is_some());
+        .filter(|replica| replica.is_active() && replica.extra.relocation.is_some());
     let lines = moving.filter_map(|replica| {
         let text = relocate::explain(state, replica)?;
         Some(format!("{} {text}", display_name(state, replica)))

@@ -6,7 +6,6 @@ use gantry_model::object::{Node, Replica, Slot, StopCause, StopReason};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{RolloutEngine, UpdateOrder};
 use gantry_scheduler::Disruption;
-use gantry_state::Op;
 
 use crate::builder::{Disposition, PlanBuilder};
 use crate::placement_status::{PlacementStatus, is_stranded, node_is_live, node_placement_status, placement_status};
@@ -349,10 +348,7 @@ fn moves_within_quota(builder: &mut PlanBuilder<'_>, outgoing: &Outgoing<'_>) ->
     let node = old.node.and_then(|id| builder.view.state.node(id));
     if may_stay_on_node(builder, old) && node.is_some_and(Node::is_schedulable) {
         // A better balance is not worth an interruption.
-        builder.push(Op::Relocate {
-            replica: old.id,
-            request: None,
-        });
+        relocate::cancel(builder, old, "a quota has no room for its successor");
     } else {
         preparation::stop_first(builder, old, Disruption::Eviction, &outgoing.reason);
     }

@@ -26,6 +26,7 @@
 
 pub mod addresses;
 mod apply;
+mod consolidation;
 mod cron;
 pub(crate) mod data;
 pub(crate) mod deletion;
@@ -70,6 +71,7 @@ use std::collections::BTreeMap;
 
 pub use crate::writes::unchanged;
 pub use apply::{apply, apply_request, apply_workload};
+pub use consolidation::end_move_backoffs;
 pub use cron::{CronAction, control_cron};
 pub use deletion::{DeleteScope, delete, delete_and_forget_directories};
 pub use external::lacks_volume;

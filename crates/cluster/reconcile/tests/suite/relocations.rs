@@ -1,8 +1,9 @@
 //! Relocations: the successor serves first, and a failed relocation is cancelled.
 
+use gantry_model::event::EventKind;
 use gantry_model::object::{RelocationCause, RelocationRequest, Replica};
 use gantry_model::phase::{Desired, Phase};
-use gantry_model::{ByteSize, DurationMs, NodeId, ServiceId};
+use gantry_model::{ByteSize, DurationMs, NodeId, ServiceId, Timestamp};
 use gantry_reconcile::{Target, explain};
 use gantry_state::Op;
 
@@ -32,6 +33,55 @@ fn moving(world: &mut World, memory: ByteSize) -> (ServiceId, Replica, NodeId) {
 fn why(world: &World, replica: &Replica) -> String {
     let answer = explain(&world.state, Target::Replica(replica.id)).expect("it is known");
     answer.reasons.join("; ")
+}
+
+fn warnings(world: &World) -> Vec<String> {
+    let warnings = world.state.events().filter(|event| event.kind == EventKind::Warning);
+    warnings
+        .map(|event| format!("{} {}", event.object, event.message))
+        .collect()
+}
+
+#[test]
+fn a_cancellation_has_an_event_and_explain_shows_the_time_of_the_next_attempt() {
+    let (mut world, _) = World::with_nodes(2);
+    // 2027-01-15 08:00:00 UTC.
+    let start = Timestamp(1_800_000_000_000);
+    let id = world.apply_spec("web", replicated(1));
+    world.rounds(6);
+    let old = world.endpoints(id)[0].clone();
+    world.now = start;
+    relocate(&mut world, &old);
+    world.reconcile_all();
+    let successor = world
+        .state
+        .replicas_of(id)
+        .find(|replica| replica.id != old.id)
+        .expect("a successor");
+    let target = world.state.node_name(successor.node.expect("it is placed"));
+    let mut observed = successor.observed.clone();
+    observed.phase = Phase::Failed;
+    observed.sequence += 1;
+    observed.message = "exit code 1".into();
+    let replica = successor.id;
+    world.write(vec![Op::Observe { replica, observed }]);
+    world.rounds(6);
+
+    let event = format!(
+        "replica shop/web.1 keeps running, and may move again at 2027-01-15 08:30:00 UTC: its relocation was cancelled, \
+         because its successor failed on node {target}: exit code 1"
+    );
+    assert_eq!(warnings(&world), [event]);
+    let line = "web.1 may move again at 2027-01-15 08:30:00 UTC, or with `gantry cluster consolidate`: \
+                its relocation was cancelled (gamma is better)";
+    let reasons = |world: &World| explain(&world.state, Target::Service(id)).expect("it is known").reasons;
+    assert_eq!(reasons(&world), [line]);
+    world.now = start.after(DurationMs::secs(30 * 60 - 1));
+    world.reconcile_all();
+    assert_eq!(reasons(&world), [line]);
+    world.advance(DurationMs::secs(1));
+    world.reconcile_all();
+    assert!(reasons(&world).is_empty());
 }
 
 #[test]
@@ -73,6 +123,11 @@ fn unschedulable_relocation_is_cancelled_for_a_backoff() {
         why(&world, &old).contains("relocation was cancelled"),
         "{}",
         why(&world, &old)
+    );
+    let warnings = warnings(&world);
+    assert!(
+        matches!(&warnings[..], [only] if only.contains("its successor has no node: no suitable node")),
+        "{warnings:?}"
     );
     assert!(world.plan(id).is_empty());
     world.advance(DurationMs::secs(15 * 60));

@@ -115,7 +115,8 @@ impl StayReason {
 #[must_use]
 pub fn preview_consolidation(state: &State, headroom: u32, now: Timestamp) -> ConsolidationPlan {
     let options = ConsolidationOptions::new(headroom);
-    SchedulerCache::from_state(state).plan_consolidation(&options, &mut StoredResidents::new(state), now)
+    let mut residents = StoredResidents::new(state).without_backoffs();
+    SchedulerCache::from_state(state).plan_consolidation(&options, &mut residents, now)
 }
 
 impl SchedulerCache {

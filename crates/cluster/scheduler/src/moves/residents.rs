@@ -64,6 +64,7 @@ pub struct StoredResidents<'a> {
     state: &'a State,
     is_stable: BTreeMap<ServiceId, bool>,
     memory_check: Option<&'a dyn Fn(ServiceId, NodeId) -> bool>,
+    ignores_backoffs: bool,
 }
 
 impl<'a> StoredResidents<'a> {
@@ -74,6 +75,7 @@ impl<'a> StoredResidents<'a> {
             state,
             is_stable: BTreeMap::new(),
             memory_check: None,
+            ignores_backoffs: false,
         }
     }
 
@@ -84,9 +86,19 @@ impl<'a> StoredResidents<'a> {
         self
     }
 
+    /// Lets the replicas move whose last move was cancelled, as a one-time consolidation does.
+    #[must_use]
+    pub const fn without_backoffs(mut self) -> Self {
+        self.ignores_backoffs = true;
+        self
+    }
+
     fn check(&mut self, replica: &Replica) -> Result<(), Immovable> {
         let state = self.state;
-        check_movable(state, replica)?;
+        match check_movable(state, replica) {
+            Err(Immovable::MoveFailed) if self.ignores_backoffs => {}
+            result => result?,
+        }
         let service = state.service(replica.service).ok_or(Immovable::Unstable)?;
         let known = self
             .is_stable

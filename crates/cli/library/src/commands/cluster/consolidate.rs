@@ -114,18 +114,25 @@ async fn show(global: &Global, client: &Client, run: &ConsolidationRun) -> Outco
     let emptied = nodes.iter().filter(|node| run.emptied.contains(&node.id.to_string()));
     let emptied: Vec<&str> = emptied.map(|node| node.name.as_str()).collect();
     let json = json!({ "finished": run.is_finished, "headroom": run.headroom, "moves_started": run.moves, "emptied": emptied });
-    global.print("consolidation", &json, || {
-        if !run.is_finished {
-            format!(
-                "Consolidating; follow it with `gantry cluster consolidate --headroom {} --wait`.\n",
-                run.headroom
-            )
-        } else if emptied.is_empty() {
-            "No node was emptied; `gantry cluster consolidate --dry-run` shows why.\n".to_string()
-        } else {
-            format!("Emptied {} with {}.\n", emptied.join(", "), plural(run.moves, "move"))
-        }
-    })
+    global.print("consolidation", &json, || result_text(run, &emptied))
+}
+
+fn result_text(run: &ConsolidationRun, emptied: &[&str]) -> String {
+    let moves = plural(run.moves, "move");
+    if !run.is_finished {
+        format!(
+            "Consolidating; follow it with `gantry cluster consolidate --headroom {} --wait`.\n",
+            run.headroom
+        )
+    } else if !emptied.is_empty() {
+        format!("Emptied {} with {moves}.\n", emptied.join(", "))
+    } else if run.moves > 0 {
+        format!(
+            "No node was emptied, although {moves} started; `gantry events` shows any that were cancelled, and why.\n"
+        )
+    } else {
+        "No node was emptied; `gantry cluster consolidate --dry-run` shows why.\n".to_string()
+    }
 }
 
 /// A wait until a consolidation has finished.

@@ -7,10 +7,12 @@ use gantry_model::object::{ClusterConfig, ClusterRecord, ConsolidationRun, Repli
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{Rebalance, Strategy};
 use gantry_model::{ByteSize, DurationMs, Name, NodeId, ReplicaId, ServiceId, Timestamp};
+use gantry_scheduler::preview_consolidation;
 use gantry_state::{Key, Object, Op, Outcome, State, Transaction};
 use serde_json::json;
 
 use super::{NO_ACKS, clocks, state};
+use crate::admission::end_move_backoffs;
 use crate::controller::{Controller, VolatileState};
 
 const LARGE: u64 = 100;
@@ -76,7 +78,9 @@ impl Fixture {
     fn configure(&mut self, edit: impl FnOnce(&mut ClusterConfig)) {
         let mut cluster = self.state.cluster().expect("it exists").clone();
         edit(&mut cluster.config);
-        self.write(vec![Op::put(cluster)]);
+        let mut ops = end_move_backoffs(&self.state, &cluster);
+        ops.push(Op::put(cluster));
+        self.write(ops);
     }
 
     fn write(&mut self, ops: Vec<Op>) {
@@ -234,6 +238,29 @@ fn a_run_survives_a_failover_and_nothing_undoes_it() {
     fixture.run(30);
     assert_eq!((fixture.moves, fixture.nodes_in_use()), (2, 1));
     assert!(fixture.is_idle());
+}
+
+#[test]
+fn a_run_ends_the_backoffs_of_cancelled_moves_once() {
+    let mut fixture = Fixture::new(2, 1000);
+    fixture.is_healthy = false;
+    fixture.configure(|config| config.consolidation.run = Some(ConsolidationRun::default()));
+    fixture.run(610);
+    // Another change of the settings is no new request.
+    fixture.configure(|config| config.image_copies += 1);
+    fixture.run(610);
+    let settings = &fixture.state.cluster().expect("it exists").config.consolidation;
+    assert_eq!(settings.active_run(), None, "each replica is tried once");
+    assert_eq!((fixture.moves, fixture.nodes_in_use()), (2, 2));
+    let preview = preview_consolidation(&fixture.state, 0, Timestamp(fixture.ms));
+    assert_eq!(preview.emptied.len(), 1, "the preview shows what a run would do");
+
+    fixture.is_healthy = true;
+    fixture.run(30);
+    assert_eq!(fixture.moves, 2);
+    fixture.configure(|config| config.consolidation.run = Some(ConsolidationRun::default()));
+    fixture.run(30);
+    assert_eq!((fixture.moves, fixture.nodes_in_use()), (3, 1));
 }
 
 #[test]

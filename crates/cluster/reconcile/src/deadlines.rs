@@ -42,19 +42,19 @@ pub(crate) fn crash_loop(state: &State, service: &Service, tally: &Tally<'_>, no
         .replicas
         .iter()
         .filter_map(|replica| Some((last_crash(spec, replica)?, *replica)));
-    let ((at, restarts), replica) = crashes.max_by_key(|((at, _), _)| *at)?;
-    if at < crash_loop_due(state, service, now) {
+    let (crash, replica) = crashes.max_by_key(|(crash, _)| crash.at)?;
+    if crash.at < crash_loop_due(state, service, now) {
         return None;
     }
-    Some(describe_crash(state, replica, restarts))
+    Some(describe_crash(state, replica, crash.restarts))
 }
 
 /// Describes a replica that keeps exiting soon after it starts, whatever the service's deadline and grace periods.
 #[must_use]
 pub fn crashing_replica(state: &State, service: &Service) -> Option<String> {
     state.replicas_of(service.id).find_map(|replica| {
-        let (_, restarts) = last_crash(&service.spec, replica)?;
-        Some(describe_crash(state, replica, restarts))
+        let crash = last_crash(&service.spec, replica)?;
+        Some(describe_crash(state, replica, crash.restarts))
     })
 }
 
@@ -65,36 +65,53 @@ fn describe_crash(state: &State, replica: &Replica, restarts: u32) -> String {
     text.trim_end_matches(": ").to_string()
 }
 
-/// Returns the exit time and restart count of a container that is down after several restarts and a brief run. Ignores
-/// main containers if an attempt limit handles their crashes, and the auxiliary containers of a job.
-fn last_crash(spec: &ServiceSpec, replica: &Replica) -> Option<(Timestamp, u32)> {
+/// The last exit of a container that keeps crashing. The latest sorts last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Crash {
+    at: Timestamp,
+    restarts: u32,
+}
+
+impl Crash {
+    /// Returns the crash of a container of `replica` that is down after several restarts and a brief run.
+    fn of(replica: &Replica, started_at: Option<Timestamp>, exit: Option<Exit>, restarts: u32) -> Option<Self> {
+        let started_at = started_at?;
+        let at = exit?.at;
+        let was_brief = replica.observed.ready_since.is_none() || at.since(started_at) < CRASH_LOOP_RUN_MAX;
+        (started_at <= at && was_brief && restarts >= CRASH_LOOP_RESTARTS).then_some(Self { at, restarts })
+    }
+}
+
+/// Returns the latest crash of a replica. Ignores main containers if an attempt limit handles their crashes, and the auxiliary
+/// containers of a job.
+fn last_crash(spec: &ServiceSpec, replica: &Replica) -> Option<Crash> {
     let observed = &replica.observed;
     if !replica.is_active() || observed.ready {
         return None;
     }
     let gives_up = spec.restart.max_attempts.is_some() && spec.restart.window == DurationMs::ZERO;
     let is_limited = gives_up || spec.job.backoff_limit.is_some();
-    let crash = |started_at: Option<Timestamp>, exit: Option<Exit>, restarts: u32| {
-        let started_at = started_at?;
-        let at = exit?.at;
-        let was_brief = observed.ready_since.is_none() || at.since(started_at) < CRASH_LOOP_RUN_MAX;
-        (started_at <= at && was_brief && restarts >= CRASH_LOOP_RESTARTS).then_some((at, restarts))
-    };
     if observed.containers.is_empty() {
-        return crash(observed.started_at.get(), *observed.last_exit, observed.restarts).filter(|_| !is_limited);
+        return Crash::of(
+            replica,
+            observed.started_at.get(),
+            *observed.last_exit,
+            observed.restarts,
+        )
+        .filter(|_| !is_limited);
     }
-    let is_watched = |container: &&Container| {
-        if container.is_auxiliary() {
-            !spec.mode.is_job()
-        } else {
-            !is_limited
-        }
-    };
-    let watched = spec.template.long_running().filter(is_watched);
-    let statuses =
-        watched.filter_map(|container| observed.containers.iter().find(|status| status.name == container.name));
-    let down = statuses.filter(|status| status.is_awaited());
-    down.filter_map(|status| crash(status.started_at, status.last_exit, status.restarts))
+    spec.template
+        .long_running()
+        .filter(|container| {
+            if container.is_auxiliary() {
+                !spec.mode.is_job()
+            } else {
+                !is_limited
+            }
+        })
+        .filter_map(|container| observed.containers.iter().find(|status| status.name == container.name))
+        .filter(|status| status.is_awaited())
+        .filter_map(|status| Crash::of(replica, status.started_at, status.last_exit, status.restarts))
         .max()
 }
 
@@ -102,28 +119,19 @@ fn last_crash(spec: &ServiceSpec, replica: &Replica) -> Option<(Timestamp, u32)>
 /// or after it, so the grace period begins once those have started.
 fn crash_loop_due(state: &State, service: &Service, now: Timestamp) -> Timestamp {
     let spec = &service.spec;
-    let is_recent =
-        |other: &&Service| other.owner.is_none() && other.updated_at.after(APPLY_DURATION) >= service.updated_at;
     let neighbors = state.services_in(&service.namespace).take(NEIGHBORS_MAX);
     let others: Vec<&Service> = neighbors
-        .filter(is_recent)
-        .filter(|other| other.id != service.id)
+        .filter(|other| is_applied_with_or_after(other, service))
         .collect();
     let started = others
         .iter()
         .chain([&service])
         .map(|service| last_starting(state, service, now));
-    // A check shows when a service has initialized, and one that waits for a dependency does not run yet.
-    let may_initialize = |other: &Service| {
-        let is_waiting = other.spec.depends_on.contains_key(&service.name) && !has_run(state, other.id);
-        let mut containers = other.spec.template.long_running();
-        !is_waiting && !is_migration(state, other) && !containers.all(Container::has_readiness_check)
-    };
     let minimum = match others
         .iter()
         .copied()
         .chain(dependencies(state, service))
-        .any(may_initialize)
+        .any(|other| may_be_initializing(state, other, service))
     {
         true => CRASH_LOOP_DURATION_DEPENDENT,
         false => CRASH_LOOP_DURATION,
@@ -136,24 +144,44 @@ fn crash_loop_due(state: &State, service: &Service, now: Timestamp) -> Timestamp
     started.max().unwrap_or(service.updated_at).after(grace)
 }
 
+/// Whether `other` is another service that was applied together with `service`, or later. The runs of cron jobs are not applied.
+fn is_applied_with_or_after(other: &Service, service: &Service) -> bool {
+    other.id != service.id && other.owner.is_none() && other.updated_at.after(APPLY_DURATION) >= service.updated_at
+}
+
+/// Whether `other` may count as ready while `service` cannot use it yet. A check shows when it has initialized, and if it waits for
+/// `service`, it does not run yet.
+fn may_be_initializing(state: &State, other: &Service, service: &Service) -> bool {
+    let is_waiting = other.spec.depends_on.contains_key(&service.name) && !has_run(state, other.id);
+    let mut containers = other.spec.template.long_running();
+    !is_waiting && !is_migration(state, other) && !containers.all(Container::has_readiness_check)
+}
+
 /// Returns when the service was last starting: it had a placed replica that had neither finished starting nor exited.
 fn last_starting(state: &State, service: &Service, now: Timestamp) -> Timestamp {
     let must_complete = service.spec.mode.is_job() || is_migration(state, service);
-    let until = |replica: &Replica| {
-        let observed = &replica.observed;
-        let assigned_at = replica.assigned_at.get()?;
-        let is_fresh = replica.is_active() && observed.last_exit.is_none() && observed.last_restarted().is_none();
-        Some(match (observed.phase, is_fresh) {
-            (Phase::Completed, _) => observed.at,
-            (_, true) if !must_complete => observed.ready_since.get().unwrap_or(now),
-            (_, true) => now,
-            (_, false) => assigned_at,
-        })
-    };
-    let current = state
+    let mut latest = service.updated_at;
+    for replica in state
         .replicas_of(service.id)
-        .filter(|replica| replica.revision == service.revision);
-    current.filter_map(until).fold(service.updated_at, Timestamp::max)
+        .filter(|replica| replica.revision == service.revision)
+    {
+        let Some(assigned_at) = replica.assigned_at.get() else {
+            continue;
+        };
+        let observed = &replica.observed;
+        let is_first_run = replica.is_active() && observed.last_exit.is_none() && observed.last_restarted().is_none();
+        let until = if observed.phase == Phase::Completed {
+            observed.at
+        } else if !is_first_run {
+            assigned_at
+        } else if must_complete {
+            now
+        } else {
+            observed.ready_since.get().unwrap_or(now)
+        };
+        latest = latest.max(until);
+    }
+    latest
 }
 
 /// When a service misses its progress deadline, unless it makes progress first.
@@ -172,24 +200,12 @@ impl<'a> Deadline<'a> {
             let at = service.updated_at.after(deadline);
             return Some(Self { at, late: None });
         }
-        let is_waiting = |replica: &&Replica| {
-            replica.is_active() && (replica.node.is_none() || !(replica.is_ready() || service.spec.mode.is_job()))
-        };
-        let due = |replica: &'a Replica| {
-            // A replica that was ready before, and now restarts, has the whole deadline again.
-            let restarted = replica
-                .observed
-                .started_at
-                .get()
-                .filter(|_| !replica.observed.ready_since.is_none());
-            let began = restarted.or(replica.assigned_at.get()).unwrap_or(replica.created_at);
-            Self {
-                at: began.max(service.updated_at).after(deadline),
-                late: Some(replica),
-            }
-        };
-        let waiting = tally.replicas.iter().copied().filter(is_waiting);
-        waiting.map(due).min_by_key(|deadline| deadline.at)
+        let waiting = tally.replicas.iter().filter(|replica| is_awaited(service, replica));
+        let deadlines = waiting.map(|replica| Self {
+            at: waiting_since(replica).max(service.updated_at).after(deadline),
+            late: Some(*replica),
+        });
+        deadlines.min_by_key(|deadline| deadline.at)
     }
 
     pub(crate) fn describe(&self, state: &State, service: &Service) -> String {
@@ -203,6 +219,18 @@ impl<'a> Deadline<'a> {
         let text = format!("{name} is not ready after the progress deadline of {deadline}: {reason}");
         text.trim_end_matches(": ").to_string()
     }
+}
+
+/// Whether the replica has yet to get a node, or outside a job to become ready.
+fn is_awaited(service: &Service, replica: &Replica) -> bool {
+    replica.is_active() && (replica.node.is_none() || !(replica.is_ready() || service.spec.mode.is_job()))
+}
+
+/// Returns when the wait for a replica began. One that was ready before, and now restarts, has the whole deadline again.
+fn waiting_since(replica: &Replica) -> Timestamp {
+    let observed = &replica.observed;
+    let restarted = observed.started_at.get().filter(|_| !observed.ready_since.is_none());
+    restarted.or(replica.assigned_at.get()).unwrap_or(replica.created_at)
 }
 
 /// Whether a check, rather than the start of its process, made each container ready. A liveness probe does not.
@@ -227,9 +255,10 @@ pub(crate) fn unproven_until(service: &Service, tally: &Tally<'_>) -> Option<Tim
     if !spec.ports.is_empty() || !spec.ingress.is_empty() || spec.mode.is_job() {
         return None;
     }
-    let is_unproven = |replica: &&&Replica| replica.is_ready() && !is_probed(service, replica);
-    let unproven = tally.replicas.iter().filter(is_unproven);
-    let started_at = unproven
+    let started_at = tally
+        .replicas
+        .iter()
+        .filter(|replica| replica.is_ready() && !is_probed(service, replica))
         .filter_map(|replica| replica.observed.last_started_at())
         .max()?;
     Some(started_at.after(spec.update.monitor()))
@@ -246,13 +275,15 @@ pub(crate) fn rollout_monitored_until(service: &Service, tally: &Tally<'_>) -> O
 /// Whether probes prove an update that is in its last monitor period. They do not if a failure would still roll it back,
 /// or if its completion still closes ports.
 pub(crate) fn is_proven(service: &Service, tally: &Tally<'_>) -> bool {
-    let is_plain = |rollout: &Rollout| {
-        rollout.kind == RolloutKind::Update && rollout.retained.is_empty() && rollout.failed.is_empty()
-    };
     let mut active = tally.replicas.iter().filter(|replica| replica.is_active()).peekable();
     let failure_action = service.spec.update.batches().map(|config| config.failure_action);
-    service.rollout.as_deref().is_some_and(is_plain)
+    service.rollout.as_deref().is_some_and(is_plain_update)
         && failure_action != Some(FailureAction::Rollback)
         && active.peek().is_some()
         && active.all(|replica| is_probed(service, replica))
+}
+
+/// Whether the rollout is an update without failures that closes no ports.
+fn is_plain_update(rollout: &Rollout) -> bool {
+    rollout.kind == RolloutKind::Update && rollout.retained.is_empty() && rollout.failed.is_empty()
 }

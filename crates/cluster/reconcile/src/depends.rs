@@ -69,12 +69,11 @@ pub(crate) fn exits_first<'a>(state: &'a State, service: &'a Service) -> Option<
 
 /// A dependant that is stopped and must exit before `service` stops, or through which such a one depends on it.
 pub(crate) fn stopped_first<'a>(state: &'a State, service: &'a Service) -> Option<&'a Service> {
-    let runs = |replica: &Replica| replica.holds_resources() && replica.node.is_some_and(|node| state.is_ready(node));
     goes_first(state, service, |dependant| {
         let mut seen = BTreeSet::from([service.id, dependant.id]);
         let mut queue = Vec::from_iter(state.service(dependant.id));
         while let Some(next) = queue.pop() {
-            if is_stopped(next) && state.replicas_of(next.id).any(runs) {
+            if is_stopped(next) && runs_on_ready_node(state, next) {
                 return true;
             }
             let further = state.dependents_of(&next.namespace, &next.name);
@@ -82,6 +81,13 @@ pub(crate) fn stopped_first<'a>(state: &'a State, service: &'a Service) -> Optio
         }
         false
     })
+}
+
+fn runs_on_ready_node(state: &State, service: &Service) -> bool {
+    let mut running = state
+        .replicas_of(service.id)
+        .filter(|replica| replica.holds_resources());
+    running.any(|replica| replica.node.is_some_and(|node| state.is_ready(node)))
 }
 
 fn is_stopped(service: &Service) -> bool {
@@ -103,16 +109,20 @@ fn goes_first<'a>(state: &'a State, service: &'a Service, is_ending: impl Fn(&Se
 
 /// A service whose running update replaces the last revision that depends on `service`, as after `apply --prune`.
 pub(crate) fn updated_first<'a>(state: &'a State, service: &'a Service) -> Option<&'a Service> {
-    let drops_it = |dependant: &&Service| {
-        let running = |rollout: &&Rollout| rollout.is_running() && rollout.blocked.is_none();
-        let from = dependant.rollout.as_deref().filter(running);
-        let from = from.and_then(|rollout| state.revision_of(dependant.id, rollout.from));
-        from.is_some_and(|from| from.spec.depends_on.contains_key(&service.name))
-            && !dependant.spec.depends_on.contains_key(&service.name)
-            && !dependant.deleting
-            && strategy::awaiting_promotion(dependant).is_none()
-    };
-    state.services_in(&service.namespace).find(drops_it)
+    state
+        .services_in(&service.namespace)
+        .find(|dependant| is_dropping_dependency(state, dependant, &service.name))
+}
+
+/// Whether a rollout is advancing from a revision that depends on the named service to one that does not.
+fn is_dropping_dependency(state: &State, dependant: &Service, name: &Name) -> bool {
+    let rollout = dependant.rollout.as_deref();
+    let advancing = rollout.filter(|rollout| rollout.is_running() && rollout.blocked.is_none());
+    let from = advancing.and_then(|rollout| state.revision_of(dependant.id, rollout.from));
+    from.is_some_and(|from| from.spec.depends_on.contains_key(name))
+        && !dependant.spec.depends_on.contains_key(name)
+        && !dependant.deleting
+        && strategy::awaiting_promotion(dependant).is_none()
 }
 
 /// Returns what blocks new replicas of the current revision, if anything. Until a service [`has_run`], this applies to
@@ -140,8 +150,7 @@ pub(crate) fn gate(state: &State, service: &Service) -> Option<Explanation> {
         return None;
     }
     let is_update = has_run(state, service.id);
-    let is_placed = |replica: &Replica| replica.revision == service.revision && replica.node.is_some();
-    if is_update && state.replicas_of(service.id).any(is_placed) {
+    if is_update && placed_replicas(state, service).next().is_some() {
         return None;
     }
     let check = Check {
@@ -153,40 +162,46 @@ pub(crate) fn gate(state: &State, service: &Service) -> Option<Explanation> {
     explain_unmet(&check, |_, _| true)
 }
 
+/// Iterates over the replicas of the current revision that have had a node.
+fn placed_replicas<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a Replica> {
+    state
+        .replicas_of(service.id)
+        .filter(|replica| replica.revision == service.revision && replica.node.is_some())
+}
+
 /// Returns what a requested rollback waits for before its first replica, if anything.
 fn rollback_gate(state: &State, service: &Service, rollback: &Rollout) -> Option<Explanation> {
     // The rollout of a job ends before its replicas start.
     let is_open = rollback.message.is_empty() && (rollback.is_running() || service.spec.mode.is_job());
-    let has_begun = |replica: &Replica| {
-        let is_recent = replica.is_active() || replica.created_at >= rollback.started_at;
-        replica.revision == service.revision && replica.node.is_some() && is_recent
-    };
-    if !is_open || state.replicas_of(service.id).any(has_begun) {
+    let mut placed = placed_replicas(state, service);
+    if !is_open || placed.any(|replica| replica.is_active() || replica.created_at >= rollback.started_at) {
         return None;
     }
     // Such a replica gets no second attempt if it starts too early.
     let spec = &service.spec;
     let starts_once =
         spec.mode.is_job() || spec.restart.condition == RestartCondition::None || is_migration(state, service);
-    // The rollback of a project writes its services with one time.
-    let is_restored_together = |other: &Service| {
-        let rollout = other.rollout.as_deref();
-        rollout.map_or(other.created_at == rollback.started_at, |rollout| {
-            rollout.kind == RolloutKind::Rollback && rollout.started_at == rollback.started_at
-        })
-    };
-    let is_awaited = |name: &Name, dependency: &Dependency| {
-        let other = state.service_named(&service.namespace, name);
-        (starts_once || dependency.condition == DependencyCondition::CompletedSuccessfully)
-            && other.is_some_and(is_restored_together)
-    };
     let check = Check {
         state,
         service,
         is_update: true,
         is_resumed: false,
     };
-    undone::gate(state, service).or_else(|| explain_unmet(&check, is_awaited))
+    undone::gate(state, service).or_else(|| {
+        explain_unmet(&check, |name, dependency| {
+            let other = state.service_named(&service.namespace, name);
+            (starts_once || dependency.condition == DependencyCondition::CompletedSuccessfully)
+                && other.is_some_and(|other| is_restored_with(other, rollback))
+        })
+    })
+}
+
+/// Whether a service was restored by the same rollback of a project, which writes its services with one time.
+fn is_restored_with(other: &Service, rollback: &Rollout) -> bool {
+    match other.rollout.as_deref() {
+        Some(rollout) => rollout.kind == RolloutKind::Rollback && rollout.started_at == rollback.started_at,
+        None => other.created_at == rollback.started_at,
+    }
 }
 
 /// Returns what keeps a service that was stopped or asleep from starting again, if anything.
@@ -201,13 +216,7 @@ pub(crate) fn start_gate(state: &State, service: &Service) -> Option<Explanation
         return gate(state, service).or_else(|| explain_unmet(&check, |_, _| true));
     }
     // Had it stayed awake, neither a new revision nor a failed dependency would have stopped it. It waits only for those that are starting.
-    let is_starting = |name: &Name, dependency: &Dependency| {
-        dependency.condition != DependencyCondition::CompletedSuccessfully
-            && check
-                .unmet(name, dependency)
-                .is_some_and(|unmet| unmet.blocker == Blocker::Pending)
-    };
-    explain_unmet(&check, is_starting)
+    explain_unmet(&check, |name, dependency| check.is_starting(name, dependency))
 }
 
 fn explain_unmet(check: &Check<'_>, is_awaited: impl Fn(&Name, &Dependency) -> bool) -> Option<Explanation> {
@@ -249,26 +258,23 @@ fn pull_gate(service: &Service) -> Option<Explanation> {
 
 /// Returns a dependant that needs `service` for a first start still to come. Every run of a cron job is a first start.
 pub(crate) fn unstarted_dependant<'a>(state: &'a State, service: &Service) -> Option<&'a Service> {
-    let needs_it = |dependant: &Service| {
-        dependant
-            .spec
-            .depends_on
-            .get(&service.name)
-            .is_some_and(|on| on.required)
-    };
-    let is_unstarted =
-        |dependant: &Service| !dependant.deleting && dependant.job.ended.is_none() && !has_run(state, dependant.id);
-    let mut waiting = state.dependents_of(&service.namespace, &service.name);
-    waiting.find(|dependant| needs_it(dependant) && is_unstarted(dependant))
+    let mut dependants = state.dependents_of(&service.namespace, &service.name);
+    dependants.find(|dependant| requires(dependant, &service.name) && has_yet_to_start(state, dependant))
+}
+
+fn requires(dependant: &Service, name: &Name) -> bool {
+    let dependency = dependant.spec.depends_on.get(name);
+    dependency.is_some_and(|dependency| dependency.required)
+}
+
+fn has_yet_to_start(state: &State, service: &Service) -> bool {
+    !service.deleting && service.job.ended.is_none() && !has_run(state, service.id)
 }
 
 /// Whether a replica of any revision has started.
 pub(crate) fn has_run(state: &State, service: ServiceId) -> bool {
-    let ran = |replica: &Replica| {
-        let observed = &replica.observed;
-        observed.started_at.is_some() || matches!(observed.phase, Phase::Running | Phase::Completed)
-    };
-    state.replicas_of(service).any(ran)
+    let mut reports = state.replicas_of(service).map(|replica| &replica.observed);
+    reports.any(|observed| observed.started_at.is_some() || matches!(observed.phase, Phase::Running | Phase::Completed))
 }
 
 struct Unmet {
@@ -349,6 +355,14 @@ impl Check<'_> {
         })
     }
 
+    /// Whether the dependency is on its way to meeting a condition other than completion.
+    fn is_starting(&self, name: &Name, dependency: &Dependency) -> bool {
+        dependency.condition != DependencyCondition::CompletedSuccessfully
+            && self
+                .unmet(name, dependency)
+                .is_some_and(|unmet| unmet.blocker == Blocker::Pending)
+    }
+
     /// A dependency that was deleted, such as a job after its TTL, blocks no update unless it had failed.
     fn missing(&self, name: &Name) -> Option<Unmet> {
         let recorded = blocked(self.service, self.state.replicas_of(self.service.id));
@@ -394,36 +408,44 @@ impl Check<'_> {
         if condition == DependencyCondition::CompletedSuccessfully {
             return has_completed(self.state, other, replicas);
         }
-        let needs_health = condition == DependencyCondition::Healthy;
-        let meets = |replica: &&&Replica| {
-            let is_current = replica.revision == other.revision || self.accepts_any_revision();
-            let runs = replica.is_active() && replica.observed.phase == Phase::Running && !replica.held;
-            // A replica that exited before the start is about to be replaced.
-            let is_final = !self.is_resumed || replica.desired == Desired::Run;
-            let has_exited =
-                replica.observed.phase == Phase::Completed && is_final && (self.is_update || !needs_health);
-            // As in Compose, a start counts whatever follows it. An update does not proceed on a dependency that has failed.
-            let has_crashed = replica.observed.phase == Phase::Failed
-                && replica.observed.started_at.is_some()
-                && replica.desired == Desired::Run
-                && !needs_health
-                && (self.is_resumed || !self.is_update);
-            is_current && (has_exited || has_crashed || if needs_health { is_healthy(replica) } else { runs })
-        };
-        let met: BTreeSet<Slot> = replicas.iter().filter(meets).map(|replica| replica.slot).collect();
+        let met: BTreeSet<Slot> = replicas
+            .iter()
+            .filter(|replica| replica.revision == other.revision || self.accepts_any_revision())
+            .filter(|replica| self.meets(replica, condition))
+            .map(|replica| replica.slot)
+            .collect();
         // One replica is enough, except during a rollout, which may still fail in a later slot.
         let is_rolling = other.rollout.as_deref().is_some_and(Rollout::is_running) && !self.accepts_any_revision();
         !met.is_empty() && (!is_rolling || desired::wanted(self.state, other).slots.is_subset(&met))
+    }
+
+    /// Whether one replica of a dependency has started, or is healthy, as the condition asks.
+    fn meets(&self, replica: &Replica, condition: DependencyCondition) -> bool {
+        let needs_health = condition == DependencyCondition::Healthy;
+        let is_wanted = replica.desired == Desired::Run;
+        match replica.observed.phase {
+            Phase::Running if needs_health => is_healthy(replica),
+            Phase::Running => is_wanted && !replica.held,
+            // A replica that exited before a stopped service starts again is about to be replaced.
+            Phase::Completed => (is_wanted || !self.is_resumed) && (self.is_update || !needs_health),
+            // As in Compose, a start counts whatever follows it. An update does not proceed on a dependency that has failed.
+            Phase::Failed => {
+                let has_started = replica.observed.started_at.is_some();
+                has_started && is_wanted && !needs_health && (self.is_resumed || !self.is_update)
+            }
+            Phase::Pending
+            | Phase::Assigned
+            | Phase::Preparing
+            | Phase::Starting
+            | Phase::Rejected
+            | Phase::Stopped
+            | Phase::Lost => false,
+        }
     }
 }
 
 /// Describes a dependency whose replicas all keep failing their health check or crashing before they pass it.
 fn never_ready(other: &Service, replicas: &[&Replica], condition: DependencyCondition) -> Option<String> {
-    let never_became_ready = |replica: &Replica| {
-        let observed = &replica.observed;
-        let fails = observed.is_unhealthy() || observed.total_restarts() >= RESTARTS_UNHEALTHY_MAX;
-        fails && observed.ready_since.is_none()
-    };
     let current = replicas.iter().filter(|replica| replica.revision == other.revision);
     let mut wanted = current
         .clone()
@@ -437,6 +459,12 @@ fn never_ready(other: &Service, replicas: &[&Replica], condition: DependencyCond
     active.peek()?;
     (condition == DependencyCondition::Healthy && active.all(|replica| never_became_ready(replica)))
         .then(|| "it did not become healthy".to_string())
+}
+
+fn never_became_ready(replica: &Replica) -> bool {
+    let observed = &replica.observed;
+    let fails = observed.is_unhealthy() || observed.total_restarts() >= RESTARTS_UNHEALTHY_MAX;
+    fails && observed.ready_since.is_none()
 }
 
 fn hint(other: &Service, name: &Name, condition: DependencyCondition) -> Hint {
@@ -458,13 +486,12 @@ fn has_failed(replica: &Replica) -> bool {
 /// Whether every slot has a completed replica of the current revision.
 fn has_completed(state: &State, other: &Service, replicas: &[&Replica]) -> bool {
     let slots = desired::wanted(state, other).slots;
-    let completed = |slot| {
-        let mut of_slot = replicas
-            .iter()
-            .filter(|replica| replica.slot == slot && replica.revision == other.revision);
-        of_slot.any(|replica| replica.observed.phase == Phase::Completed)
-    };
-    !slots.is_empty() && slots.into_iter().all(completed)
+    let completed: BTreeSet<Slot> = replicas
+        .iter()
+        .filter(|replica| replica.revision == other.revision && replica.observed.phase == Phase::Completed)
+        .map(|replica| replica.slot)
+        .collect();
+    !slots.is_empty() && slots.is_subset(&completed)
 }
 
 /// The cron job that a run belongs to.

@@ -24,7 +24,6 @@ use crate::builder::PlanBuilder;
 use crate::claims::unclaimed;
 use crate::desired::was_scaled_in;
 use crate::names::{auxiliary_exit, display_name, last_exit};
-use crate::placement_status::node_is_live;
 use crate::plan::{DesiredSlots, Goal};
 use crate::progress::{SlotProgress, progress};
 use crate::revisions::ignores_revisions;
@@ -63,20 +62,21 @@ pub(crate) fn goals(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots, slots:
 /// A superseded revision that only ever waited for dependencies must not start when they are ready.
 pub(crate) fn replace_obsolete(builder: &PlanBuilder<'_>, goals: &mut [(Slot, Goal)]) {
     let revision = builder.service.revision;
-    let is_obsolete = |replica: &Replica| {
-        let waiting = replica
-            .explanation
-            .as_deref()
-            .filter(|why| !matches!(why.reason, Some(WaitReason::Gated | WaitReason::Scheduler)));
-        let is_blocked = waiting.and_then(Explanation::blocker).is_some();
-        replica.revision != revision && replica.node.is_none() && is_blocked
-    };
     for (slot, goal) in goals {
-        if matches!(builder.slot(*slot), [only] if is_obsolete(only)) {
+        if matches!(builder.slot(*slot), [only] if only.revision != revision && is_blocked(only)) {
             let replacing = Some(UpdateOrder::StopFirst);
             *goal = Goal { revision, replacing };
         }
     }
+}
+
+/// Whether an unscheduled replica waits for dependencies or images, rather than for a client.
+fn is_blocked(replica: &Replica) -> bool {
+    let waiting = replica
+        .explanation
+        .as_deref()
+        .filter(|why| !matches!(why.reason, Some(WaitReason::Gated | WaitReason::Scheduler)));
+    replica.node.is_none() && waiting.and_then(Explanation::blocker).is_some()
 }
 
 /// Stores what the rollout waits for, or that it no longer waits. Time spent waiting counts towards no deadline.
@@ -101,18 +101,28 @@ fn paused_goals(builder: &PlanBuilder<'_>, slots: &[Slot], rollout: &Rollout) ->
     } else {
         rollout.to
     };
+    let goals = slots.iter().map(|&slot| {
+        let revision = paused_revision(builder, slot, rollout).unwrap_or(fresh);
+        (
+            slot,
+            Goal {
+                revision,
+                replacing: None,
+            },
+        )
+    });
+    goals.collect()
+}
+
+/// Returns the revision that a slot keeps while the rollout does not advance; `None` if the slot starts fresh.
+fn paused_revision(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout) -> Option<u32> {
+    let revision = slot_revision(builder, slot)?;
     // A slot that is scaled out again must not restore a revision from before this rollout.
-    let is_outdated = |slot: Slot, revision: u32| {
-        let was_removed = builder.slot(slot).last().is_some_and(|last| was_scaled_in(last));
-        was_removed && revision != rollout.from && revision != rollout.to
-    };
-    let goal = |slot: &Slot| Goal {
-        revision: slot_revision(builder, *slot)
-            .filter(|revision| !is_outdated(*slot, *revision))
-            .map_or(fresh, |revision| runnable_instead_of(builder, revision, rollout)),
-        replacing: None,
-    };
-    slots.iter().map(|slot| (*slot, goal(slot))).collect()
+    let was_removed = builder.slot(slot).last().is_some_and(|last| was_scaled_in(last));
+    if was_removed && revision != rollout.from && revision != rollout.to {
+        return None;
+    }
+    Some(runnable_instead_of(builder, revision, rollout))
 }
 
 /// After a scale-in, slots whose update failed return to the revision of the surplus replicas, which can then stop. Not for a service
@@ -140,10 +150,9 @@ fn restore_failed(builder: &PlanBuilder<'_>, wanted: &DesiredSlots, rollout: &Ro
 fn steady_goals(builder: &mut PlanBuilder<'_>, slots: &[Slot]) -> Vec<(Slot, Goal)> {
     let to = builder.service.revision;
     let pseudo = Rollout::new(to, to, RolloutKind::Update, Timestamp::default());
-    let waiting = |slot: &&Slot| matches!(progress(builder, **slot, &pseudo), SlotProgress::Waiting { .. });
     let leftover = slots
         .iter()
-        .find(waiting)
+        .find(|slot| is_waiting(builder, **slot, &pseudo))
         .and_then(|slot| slot_revision(builder, *slot));
     if let Some(leftover) = leftover {
         let from = runnable_instead_of(builder, leftover, &pseudo);
@@ -160,15 +169,20 @@ fn steady_goals(builder: &mut PlanBuilder<'_>, slots: &[Slot]) -> Vec<(Slot, Goa
         );
         builder.requeue_at(now);
     }
-    let order = Some(budget::order(builder.budget, builder.service.spec.update_order()));
-    let goal = |slot: &Slot| match progress(builder, *slot, &pseudo) {
-        SlotProgress::Waiting { .. } => keep(builder, *slot, &pseudo),
-        SlotProgress::Fresh | SlotProgress::InFlight | SlotProgress::Held | SlotProgress::Settled => Goal {
-            revision: to,
-            replacing: order,
-        },
+    let current = Goal {
+        revision: to,
+        replacing: Some(budget::order(builder.budget, builder.service.spec.update_order())),
     };
-    slots.iter().map(|slot| (*slot, goal(slot))).collect()
+    let goals = slots.iter().map(|&slot| match is_waiting(builder, slot, &pseudo) {
+        true => (slot, keep(builder, slot, &pseudo)),
+        false => (slot, current),
+    });
+    goals.collect()
+}
+
+/// Whether the slot runs another revision than the rollout's, and its replacement has not begun.
+fn is_waiting(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout) -> bool {
+    matches!(progress(builder, slot, rollout), SlotProgress::Waiting { .. })
 }
 
 /// Returns the goal of a slot whose replica stays, and whose next replica has the current revision.
@@ -220,26 +234,27 @@ fn advance(
     if rollout != *stored {
         builder.edit_service().rollout = Some(Box::new(rollout));
     }
-    let goal = |slot: Slot, progress: SlotProgress| match progress {
-        SlotProgress::Waiting { .. } if !selected.contains(&slot) => keep(builder, slot, stored),
-        SlotProgress::InFlight if surplus.contains(&slot) => keep(builder, slot, stored),
-        SlotProgress::Fresh | SlotProgress::InFlight if beyond.contains(&slot) => Goal {
-            revision: from,
-            replacing: None,
-        },
-        SlotProgress::Waiting { .. }
-        | SlotProgress::Fresh
-        | SlotProgress::InFlight
-        | SlotProgress::Held
-        | SlotProgress::Settled => Goal {
-            revision: to,
-            replacing: Some(order),
-        },
-    };
-    progress
-        .iter()
-        .map(|(slot, progress)| (*slot, goal(*slot, *progress)))
-        .collect()
+    let mut goals = Vec::with_capacity(progress.len());
+    for (slot, progress) in progress {
+        let goal = match progress {
+            SlotProgress::Waiting { .. } if !selected.contains(&slot) => keep(builder, slot, stored),
+            SlotProgress::InFlight if surplus.contains(&slot) => keep(builder, slot, stored),
+            SlotProgress::Fresh | SlotProgress::InFlight if beyond.contains(&slot) => Goal {
+                revision: from,
+                replacing: None,
+            },
+            SlotProgress::Waiting { .. }
+            | SlotProgress::Fresh
+            | SlotProgress::InFlight
+            | SlotProgress::Held
+            | SlotProgress::Settled => Goal {
+                revision: to,
+                replacing: Some(order),
+            },
+        };
+        goals.push((slot, goal));
+    }
+    goals
 }
 
 /// Returns the in-flight slots in excess of one batch, as when a node that was unreachable during its slot's batch
@@ -247,15 +262,22 @@ fn advance(
 /// later batch.
 fn surplus(builder: &PlanBuilder<'_>, slots: &[(Slot, SlotProgress)], to: u32, most: usize) -> Vec<Slot> {
     let in_flight = slots.iter().filter(|(_, progress)| *progress == SlotProgress::InFlight);
-    let keeps_serving = |slot: &Slot| {
-        let replicas = builder.slot(*slot);
-        let serves =
-            |replica: &&Replica| replica.revision != to && replica.is_endpoint() && node_is_live(builder.view, replica);
-        let has_begun = |replica: &&Replica| replica.revision == to && replica.is_active() && replica.node.is_some();
-        replicas.iter().any(serves) && !replicas.iter().any(has_begun)
-    };
-    let (open, begun): (Vec<Slot>, Vec<Slot>) = in_flight.map(|(slot, _)| *slot).partition(keeps_serving);
+    let (open, begun): (Vec<Slot>, Vec<Slot>) = in_flight
+        .map(|(slot, _)| *slot)
+        .partition(|slot| can_wait(builder, *slot, to));
     open.into_iter().skip(most.saturating_sub(begun.len())).collect()
+}
+
+/// Whether an old replica still serves in the slot, and no replica of revision `to` is on a node.
+fn can_wait(builder: &PlanBuilder<'_>, slot: Slot, to: u32) -> bool {
+    let replicas = builder.slot(slot);
+    let has_serving_old = replicas
+        .iter()
+        .any(|old| old.revision != to && budget::serves(builder.view.state, old));
+    let has_placed_new = replicas
+        .iter()
+        .any(|new| new.revision == to && new.is_active() && new.node.is_some());
+    has_serving_old && !has_placed_new
 }
 
 /// Starts the next batch, waits, or completes the rollout. Returns the slots of a new batch.
@@ -341,8 +363,11 @@ fn batch_size(slots: &[(Slot, SlotProgress)], config: &UpdateConfig) -> usize {
 /// Whether the first batch must pass its monitor period before the second starts. Not needed for a rollback, whose
 /// revision has run before, or if no waiting slot is serving.
 fn needs_first_batch_monitor(rollout: &Rollout, slots: &[(Slot, SlotProgress)]) -> bool {
-    let serves = |(_, progress): &(Slot, SlotProgress)| *progress == SlotProgress::Waiting { serves: true };
-    !rollout.first_batch_verified && rollout.kind == RolloutKind::Update && slots.iter().any(serves)
+    !rollout.first_batch_verified
+        && rollout.kind == RolloutKind::Update
+        && slots
+            .iter()
+            .any(|(_, progress)| *progress == SlotProgress::Waiting { serves: true })
 }
 
 /// Describes what the second batch is waiting for.
@@ -378,16 +403,22 @@ fn is_in_progress(
 /// Selects the next batch: non-serving slots first, since replacing them costs nothing, then in order. Ordered slots
 /// are replaced from the highest down, as in Kubernetes, because the first is the most important.
 fn next_batch(slots: &[(Slot, SlotProgress)], most: usize, highest_first: bool) -> Vec<Slot> {
-    let waiting = slots.iter().filter_map(|(slot, progress)| match progress {
-        SlotProgress::Waiting { serves } => Some((*serves, *slot)),
-        SlotProgress::Fresh | SlotProgress::InFlight | SlotProgress::Held | SlotProgress::Settled => None,
-    });
-    let mut waiting: Vec<(bool, Slot)> = waiting.collect();
-    waiting.sort_unstable();
-    if highest_first {
-        waiting.sort_by_key(|(serves, slot)| (*serves, std::cmp::Reverse(*slot)));
+    let mut unavailable = Vec::new();
+    let mut serving = Vec::new();
+    for (slot, progress) in slots {
+        match progress {
+            SlotProgress::Waiting { serves: false } => unavailable.push(*slot),
+            SlotProgress::Waiting { serves: true } => serving.push(*slot),
+            SlotProgress::Fresh | SlotProgress::InFlight | SlotProgress::Held | SlotProgress::Settled => {}
+        }
     }
-    waiting.into_iter().take(most).map(|(_, slot)| slot).collect()
+    for group in [&mut unavailable, &mut serving] {
+        group.sort_unstable();
+        if highest_first {
+            group.reverse();
+        }
+    }
+    unavailable.into_iter().chain(serving).take(most).collect()
 }
 
 /// Returns the slots of `next` that the disruption budget allows. Non-serving and start-first slots cost nothing.
@@ -401,14 +432,16 @@ fn within_budget(
         (Some(left), UpdateOrder::StopFirst) => left,
         (Some(_) | None, _) => return next.to_vec(),
     };
-    let serves = |slot: &Slot| slots.contains(&(*slot, SlotProgress::Waiting { serves: true }));
-    let mut is_allowed = |slot: &&Slot| {
-        let costs = u32::from(serves(slot));
-        let is_allowed = costs <= left;
-        left -= if is_allowed { costs } else { 0 };
-        is_allowed
-    };
-    next.iter().filter(|slot| is_allowed(slot)).copied().collect()
+    let mut allowed = Vec::new();
+    for &slot in next {
+        if !slots.contains(&(slot, SlotProgress::Waiting { serves: true })) {
+            allowed.push(slot);
+        } else if left > 0 {
+            left -= 1;
+            allowed.push(slot);
+        }
+    }
+    allowed
 }
 
 /// Waits while none of the `next` slots may be replaced, because the budget is exhausted or an unreachable replica may
@@ -457,17 +490,22 @@ fn has_begun(builder: &PlanBuilder<'_>, rollout: &Rollout) -> bool {
 /// Returns the revision that the slot runs or last ran.
 fn slot_revision(builder: &PlanBuilder<'_>, slot: Slot) -> Option<u32> {
     let replicas = builder.slot(slot);
-    let active = replicas.iter().rev().find(|replica| replica.is_active());
-    // A successor that failed and was stopped never took the slot over.
-    let failed = builder
-        .service
-        .rollout
-        .as_deref()
-        .map_or(&[][..], |rollout| &rollout.failed);
-    let was_withdrawn = |replica: &Replica| replica.desired > Desired::Run && failed.contains(&replica.id);
-    let last_owner = || replicas.iter().rev().find(|replica| !was_withdrawn(replica));
-    let last = active.or_else(last_owner).or(replicas.last())?;
+    let last = replicas
+        .iter()
+        .rfind(|replica| replica.is_active())
+        .or_else(|| {
+            replicas
+                .iter()
+                .rfind(|replica| !was_withdrawn(builder.service, replica))
+        })
+        .or(replicas.last())?;
     Some(last.revision)
+}
+
+/// Whether the replica is a successor that failed and was stopped, and so never took its slot over.
+fn was_withdrawn(service: &Service, replica: &Replica) -> bool {
+    let rollout = service.rollout.as_deref();
+    replica.desired > Desired::Run && rollout.is_some_and(|rollout| rollout.failed.contains(&replica.id))
 }
 
 /// Returns the revision that a slot keeps. A retired one gives way to the rollout's source, unless that is older and the service has
@@ -509,8 +547,10 @@ fn describe_failure(builder: &PlanBuilder<'_>, id: ReplicaId) -> Option<String> 
     // The message of a running replica describes its start, not its exit.
     let describes_exit = replica.observed.phase.is_terminal() || replica.observed.is_unhealthy();
     let reported = Some(&replica.observed.message).filter(|reported| !reported.is_empty() && describes_exit);
-    let exit = || auxiliary_exit(replica).or_else(|| last_exit(replica));
-    let how = reported.map(ToString::to_string).or_else(exit)?;
+    let how = reported
+        .map(ToString::to_string)
+        .or_else(|| auxiliary_exit(replica))
+        .or_else(|| last_exit(replica))?;
     Some(format!("{}: {how}", display_name(builder.view.state, replica)))
 }
 

@@ -1,10 +1,12 @@
 //! Reconciles one slot of a service: creates, replaces and retires its replicas.
 
-use gantry_model::Timestamp;
+use std::cmp::Reverse;
+
 use gantry_model::explain::Filter;
 use gantry_model::object::{Node, Replica, Slot, StopCause, StopReason};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{RolloutEngine, UpdateOrder};
+use gantry_model::{ReplicaId, Timestamp};
 use gantry_scheduler::Disruption;
 
 use crate::builder::{Disposition, PlanBuilder};
@@ -97,24 +99,17 @@ fn is_settled(builder: &PlanBuilder<'_>, replica: &Replica, goal: Goal) -> bool 
 fn classify<'a>(builder: &PlanBuilder<'_>, replicas: &[&'a Replica], goal: Goal) -> SlotReplicas<'a> {
     let mut classified = SlotReplicas::default();
     for &replica in replicas.iter().filter(|replica| replica.is_active()) {
-        let old_replica = |reason| Outgoing {
-            replica,
-            reason,
-            stale: goal.replaces(replica),
-        };
+        let stale = goal.replaces(replica);
         match placement_status(builder, replica) {
             PlacementStatus::Unreachable(_) if !builder.recovers_replicas() => classified.current.push(replica),
-            PlacementStatus::Unreachable(reason) => classified.unreachable.push(old_replica(reason)),
+            PlacementStatus::Unreachable(reason) => classified.unreachable.push(Outgoing { replica, reason, stale }),
             // A replica that is also relocating is replaced under the rollout's rules.
-            PlacementStatus::MustMigrate(_) | PlacementStatus::Valid
-                if goal.replaces(replica) && may_stay_on_node(builder, replica) =>
-            {
+            PlacementStatus::MustMigrate(_) | PlacementStatus::Valid if stale && may_stay_on_node(builder, replica) => {
                 let message = format!("replaced by revision {}", goal.revision);
-                classified
-                    .outgoing
-                    .push(old_replica(StopReason::new(StopCause::Replaced, message)));
+                let reason = StopReason::new(StopCause::Replaced, message);
+                classified.outgoing.push(Outgoing { replica, reason, stale });
             }
-            PlacementStatus::MustMigrate(reason) => classified.outgoing.push(old_replica(reason)),
+            PlacementStatus::MustMigrate(reason) => classified.outgoing.push(Outgoing { replica, reason, stale }),
             PlacementStatus::Valid => classified.current.push(replica),
         }
     }
@@ -160,18 +155,26 @@ fn keep_one_incumbent<'a>(builder: &mut PlanBuilder<'_>, outgoing: Vec<Outgoing<
     kept
 }
 
-/// Chooses the replica to retain, preferring serving, then the goal revision, then the latest phase, then the oldest.
+/// Orders the replicas of a slot by which to retain, the greatest first: one that serves, then one of the goal revision, then the one in
+/// the latest phase, and then the oldest.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    serves: bool,
+    has_goal_revision: bool,
+    phase: Phase,
+    created_at: Reverse<Timestamp>,
+    id: Reverse<ReplicaId>,
+}
+
+/// Chooses the replica to retain.
 fn best<'a>(current: &[&'a Replica], revision: u32) -> Option<&'a Replica> {
-    let rank = |replica: &&Replica| {
-        let age = std::cmp::Reverse((replica.created_at, replica.id));
-        (
-            replica.is_endpoint(),
-            replica.revision == revision,
-            replica.observed.phase,
-            age,
-        )
-    };
-    current.iter().copied().max_by_key(rank)
+    current.iter().copied().max_by_key(|replica| Rank {
+        serves: replica.is_endpoint(),
+        has_goal_revision: replica.revision == revision,
+        phase: replica.observed.phase,
+        created_at: Reverse(replica.created_at),
+        id: Reverse(replica.id),
+    })
 }
 
 fn hand_over(builder: &mut PlanBuilder<'_>, survivor: &Replica, current: &[&Replica], outgoing: &[Outgoing<'_>]) {
@@ -206,14 +209,11 @@ fn is_needed_blue(builder: &PlanBuilder<'_>, replica: &Replica, green: u32) -> b
 
 /// Replaces a lost blue replica, since the held survivor does not serve.
 fn keep_blue(builder: &mut PlanBuilder<'_>, survivor: &Replica, replicas: &[&Replica]) {
-    let is_alone = || {
-        replicas
-            .iter()
-            .all(|other| other.id == survivor.id || !other.is_active())
-    };
     if survivor.held
         && survivor.node.is_some()
-        && is_alone()
+        && replicas
+            .iter()
+            .all(|other| other.id == survivor.id || !other.is_active())
         && let Some(revision) = stage::blue_revision(builder, survivor.revision)
     {
         let blue: Vec<&Replica> = replicas.iter().copied().filter(|replica| !replica.held).collect();
@@ -245,16 +245,17 @@ fn is_blocked_by_predecessor(builder: &PlanBuilder<'_>, successor: &Replica) -> 
         .explanation
         .iter()
         .flat_map(|explanation| &explanation.rejections);
-    let bound = matches!(successor.slot, Slot::Node(_));
     let mut filters = rejections.map(|rejection| rejection.filter);
-    // A pinned successor cannot use another node.
-    let lacks_capacity = |filter| {
-        matches!(filter, Filter::Cpu | Filter::Memory | Filter::GenericResource)
-            && builder.is_pinned(successor.slot, successor.revision)
-    };
-    let its_own =
-        |filter| bound || filter == Filter::HostPort || filter == Filter::MaxReplicasPerNode || lacks_capacity(filter);
-    overlap::is_unschedulable(successor) && filters.any(its_own)
+    overlap::is_unschedulable(successor) && filters.any(|filter| may_be_due_to_predecessor(builder, successor, filter))
+}
+
+fn may_be_due_to_predecessor(builder: &PlanBuilder<'_>, successor: &Replica, filter: Filter) -> bool {
+    let is_per_node = matches!(filter, Filter::HostPort | Filter::MaxReplicasPerNode);
+    let is_capacity = matches!(filter, Filter::Cpu | Filter::Memory | Filter::GenericResource);
+    // A pinned successor cannot use the capacity of another node.
+    matches!(successor.slot, Slot::Node(_))
+        || is_per_node
+        || (is_capacity && builder.is_pinned(successor.slot, successor.revision))
 }
 
 /// Fills a slot that has no active replica.
@@ -278,14 +279,14 @@ fn replace(builder: &mut PlanBuilder<'_>, slot: Slot, replicas: &[&Replica], out
     let stop_first =
         goal.replacing == Some(UpdateOrder::StopFirst) && outgoing.iter().any(|old_replica| old_replica.stale);
     let single_writer = builder.is_single_writer(slot, goal.revision);
-    // A pinned replica keeps serving while its node cannot take the successor, such as during a drain.
-    let is_blocked = |old_replica: &Outgoing<'_>| {
-        let old = old_replica.replica;
-        old.is_endpoint() && builder.is_pinned(slot, old.revision) && !builder.would_free_node(old, goal.revision)
-    };
-    let is_blocked = builder.is_pinned(slot, goal.revision) && outgoing.iter().any(is_blocked);
-    let is_stranded = |old_replica: &Outgoing<'_>| is_stranded(builder, old_replica.replica, goal.revision);
-    let stop_first = stop_first && !outgoing.iter().any(is_stranded);
+    let is_blocked = builder.is_pinned(slot, goal.revision)
+        && outgoing
+            .iter()
+            .any(|old| serves_on_closed_node(builder, old.replica, goal));
+    let stop_first = stop_first
+        && !outgoing
+            .iter()
+            .any(|old| is_stranded(builder, old.replica, goal.revision));
     if ((stop_first || single_writer) && !is_blocked) || builder.is_exclusive() {
         for old_replica in outgoing {
             // A replica of the goal revision that only has to move serves until its successor does.
@@ -329,6 +330,11 @@ fn replace(builder: &mut PlanBuilder<'_>, slot: Slot, replicas: &[&Replica], out
     }
 }
 
+/// Whether a pinned replica keeps serving because its node cannot take the successor, such as during a drain.
+fn serves_on_closed_node(builder: &PlanBuilder<'_>, old: &Replica, goal: Goal) -> bool {
+    old.is_endpoint() && builder.is_pinned(old.slot, old.revision) && !builder.would_free_node(old, goal.revision)
+}
+
 /// Stops a replica that has to move before its successor starts, one at a time, if a quota has no room for both. Returns whether the
 /// successor must wait. That of the last serving replica exceeds the quota instead, so that no request is dropped.
 fn moves_within_quota(builder: &mut PlanBuilder<'_>, outgoing: &Outgoing<'_>) -> bool {
@@ -336,9 +342,11 @@ fn moves_within_quota(builder: &mut PlanBuilder<'_>, outgoing: &Outgoing<'_>) ->
     if !builder.lacks_room_beside(old) {
         return false;
     }
-    let others = || builder.replicas().filter(|other| other.id != old.id);
-    let is_waiting = others().any(|other| is_terminating(builder, other) || builder.is_retired(other));
-    let has_substitute = others().any(|other| budget::serves(builder.view.state, other));
+    let others: Vec<&Replica> = builder.replicas().filter(|other| other.id != old.id).collect();
+    let is_waiting = others
+        .iter()
+        .any(|other| is_terminating(builder, other) || builder.is_retired(other));
+    let has_substitute = others.iter().any(|other| budget::serves(builder.view.state, other));
     if is_waiting {
         return true;
     }
@@ -392,7 +400,7 @@ pub(crate) fn verdict(replicas: &[&Replica], goal: Goal, now: Timestamp) -> Verd
 mod tests {
     use super::*;
     use gantry_model::phase::Observed;
-    use gantry_model::{Name, ReplicaId, ServiceId};
+    use gantry_model::{Name, ServiceId};
 
     fn replica(created: u64, revision: u32, desired: Desired, phase: Phase) -> Replica {
         Replica {

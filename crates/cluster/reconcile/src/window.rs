@@ -118,14 +118,15 @@ fn goals_of(
     let is_stuck = builder.gate.is_some() || count(states, Stage::Started) > 0;
     let follows_template = is_rolling && !is_stuck && builder.service.spec.template.identity.has_stable_names();
     let mut new_left = share.map_or(usize::MAX, |share| share.saturating_sub(count_new(states)));
-    let mut goal = |state: &SlotState| {
+    let mut goals = Vec::with_capacity(states.len());
+    for state in states {
         let is_held = is_held(builder, limits, state.slot);
-        let is_empty = || !builder.slot(state.slot).iter().any(|replica| replica.is_active());
+        let is_empty = !builder.slot(state.slot).iter().any(|replica| replica.is_active());
         let new = Goal {
             revision: stored.to,
             replacing: Some(order),
         };
-        match state.stage {
+        let goal = match state.stage {
             Stage::Fresh if (is_held || new_left == 0) && builder.is_runnable(stored.from) => Goal {
                 revision: stored.from,
                 replacing: None,
@@ -134,16 +135,16 @@ fn goals_of(
                 new_left = new_left.saturating_sub(1);
                 new
             }
-            Stage::Waiting if limits.replacement == Replacement::OnDelete && !is_held && !is_empty() => {
+            Stage::Waiting if limits.replacement == Replacement::OnDelete && !is_held && !is_empty => {
                 rollout::on_delete_goal(builder, state.slot)
             }
             // Stopping the replica that halts an ordered rollout is how a user continues it.
-            Stage::Waiting if follows_template && !is_held && is_empty() => new,
-            Stage::Waiting if is_held || is_rolling || !is_empty() => rollout::keep(builder, state.slot, stored),
+            Stage::Waiting if follows_template && !is_held && is_empty => new,
+            Stage::Waiting if is_held || is_rolling || !is_empty => rollout::keep(builder, state.slot, stored),
             Stage::Waiting | Stage::Started | Stage::Updated => new,
-        }
-    };
-    let mut goals: Vec<(Slot, Goal)> = states.iter().map(|state| (state.slot, goal(state))).collect();
+        };
+        goals.push((state.slot, goal));
+    }
     rollout::replace_obsolete(builder, &mut goals);
     goals
 }
@@ -163,20 +164,16 @@ fn requeue_when_available(builder: &mut PlanBuilder<'_>) {
 fn state_of(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout) -> SlotState {
     let replicas = builder.slot(slot);
     let view = builder.view;
-    let is_available = |replica: &Replica| {
+    let is_available = replicas.iter().any(|replica| {
         strategy::is_available(builder.service, replica, view.now) && budget::serves(view.state, replica)
-    };
-    let is_new = |replica: &Replica| {
-        let counts = replica.is_active() || replica.created_at >= rollout.started_at;
-        replica.revision == rollout.to && replica.desired == Desired::Run && counts
-    };
+    });
     let has_old = replicas
         .iter()
         .any(|replica| replica.is_active() && replica.revision != rollout.to);
     let stage = match replicas.last().filter(|last| !was_scaled_in(last)) {
         None if !has_old => Stage::Fresh,
-        _ if !has_old && replicas.iter().any(|replica| is_available(replica)) => Stage::Updated,
-        _ if replicas.iter().any(|replica| is_new(replica)) => Stage::Started,
+        _ if !has_old && is_available => Stage::Updated,
+        _ if replicas.iter().any(|replica| is_new(replica, rollout)) => Stage::Started,
         Some(last) if !has_old && (last.revision == rollout.to || last.desired_reason.is(StopCause::Replaced)) => {
             Stage::Started
         }
@@ -185,8 +182,19 @@ fn state_of(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout) -> SlotSta
     SlotState {
         slot,
         stage,
-        is_available: replicas.iter().any(|replica| is_available(replica)),
+        is_available,
     }
+}
+
+/// Whether a replica of the new revision is meant to run, and runs or has failed in this rollout.
+fn is_new(replica: &Replica, rollout: &Rollout) -> bool {
+    let counts = replica.is_active() || replica.created_at >= rollout.started_at;
+    replica.revision == rollout.to && replica.desired == Desired::Run && counts
+}
+
+/// Whether an active replica has another revision than the current one.
+fn is_old(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
+    replica.is_active() && replica.revision != builder.service.revision
 }
 
 /// Stops all replicas of other revisions, as the user has asked for, and returns whether any has yet to exit.
@@ -233,10 +241,10 @@ fn count_unavailable(states: &[SlotState]) -> usize {
 /// Returns how many slots have the new revision after a scale-out that keeps the ratio of old and new replicas, as that of a Deployment
 /// does; `None` unless there are both.
 fn proportional_share(builder: &PlanBuilder<'_>, states: &[SlotState], limits: &RolloutLimits) -> Option<usize> {
-    let is_old = |replica: &&Replica| replica.is_active() && replica.revision != builder.service.revision;
-    let old = builder.replicas().filter(is_old).count();
+    let old = builder.replicas().filter(|replica| is_old(builder, replica)).count();
     let new = count_new(states);
     let allowed = states.len() + limits.surge(states.len());
+    // This is `allowed * new / (old + new)`, rounded to the nearest slot.
     (old > 0 && new > 0).then(|| (2 * new * allowed + old + new) / (2 * (old + new)))
 }
 
@@ -246,8 +254,10 @@ fn waiting<'a>(
     states: &'a mut [SlotState],
     limits: &RolloutLimits,
 ) -> Vec<&'a mut SlotState> {
-    let is_next = |state: &&mut SlotState| state.stage == Stage::Waiting && !is_held(builder, limits, state.slot);
-    let mut waiting: Vec<&mut SlotState> = states.iter_mut().filter(is_next).collect();
+    let mut waiting: Vec<&mut SlotState> = states
+        .iter_mut()
+        .filter(|state| state.stage == Stage::Waiting && !is_held(builder, limits, state.slot))
+        .collect();
     if builder.service.spec.stateful.is_some() {
         waiting.reverse();
     }
@@ -330,21 +340,30 @@ fn withdraw_previews(builder: &mut PlanBuilder<'_>) -> bool {
     if shows_failed_pull(builder) {
         return false;
     }
-    let to = builder.service.revision;
-    let is_preview = |replica: &&Replica| {
-        let reason = replica.explanation.as_deref().and_then(|why| why.reason.as_ref());
-        let is_old = |other: &&Replica| other.revision != to && other.is_active();
-        replica.revision == to
-            && replica.is_active()
-            && replica.node.is_none()
-            && matches!(reason, Some(WaitReason::Image(_)))
-            && builder.slot(replica.slot).iter().any(is_old)
-    };
-    let previews: Vec<&Replica> = builder.replicas().filter(is_preview).collect();
+    let previews: Vec<&Replica> = builder
+        .replicas()
+        .filter(|replica| is_preview(builder, replica))
+        .collect();
     for replica in &previews {
         builder.delete_replica(replica);
     }
     !previews.is_empty()
+}
+
+/// Whether a new replica waits for its image beside an old one.
+fn is_preview(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
+    let reason = replica.explanation.as_deref().and_then(|why| why.reason.as_ref());
+    replica.revision == builder.service.revision
+        && replica.is_active()
+        && replica.node.is_none()
+        && matches!(reason, Some(WaitReason::Image(_)))
+        && builder.slot(replica.slot).iter().any(|other| is_old(builder, other))
+}
+
+/// Whether the scheduler has rejected a replica for something that the exit of its predecessor may free.
+fn is_contended(replica: &Replica) -> bool {
+    let mut rejections = replica.explanation.iter().flat_map(|why| &why.rejections);
+    overlap::is_unschedulable(replica) && rejections.any(|rejection| CONTENDED_FILTERS.contains(&rejection.filter))
 }
 
 /// Stops old replicas whose successors do not fit beside them, as far as the limit of unavailable slots allows.
@@ -353,19 +372,14 @@ fn release_capacity(builder: &mut PlanBuilder<'_>, states: &[SlotState], limits:
     let mut spare = limits
         .unavailable(states.len())
         .saturating_sub(count_unavailable(states));
-    let is_blocked = |replica: &&Replica| {
-        let mut rejections = replica.explanation.iter().flat_map(|why| &why.rejections);
-        replica.revision == to
-            && overlap::is_unschedulable(replica)
-            && rejections.any(|rejection| CONTENDED_FILTERS.contains(&rejection.filter))
-    };
     for state in states.iter().filter(|slot_state| slot_state.stage == Stage::Started) {
         let replicas = builder.slot(state.slot);
         let old = replicas
             .iter()
             .find(|replica| replica.revision != to && replica.is_endpoint());
         let lacks_quota = matches!(builder.refusal(state.slot, to), Some(Refusal::NoRoom(_)));
-        if let Some(old) = old.filter(|_| spare > 0 && (lacks_quota || replicas.iter().any(is_blocked)))
+        let lacks_node = replicas.iter().any(|new| new.revision == to && is_contended(new));
+        if let Some(old) = old.filter(|_| spare > 0 && (lacks_quota || lacks_node))
             && builder.would_free_node(old, to)
             && stop_first(builder, old)
         {

@@ -130,7 +130,7 @@ async fn open_at_leader(servers: &[Server], term: u64, hello: &agent_message::Me
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deposed_leader_that_resumes_commits_neither_a_report_nor_a_decision() {
     let net = Arc::<Net>::default();
-    let servers = cluster(&net).await;
+    let servers = cluster(&net, 3).await;
     let (old, term) = leader_after(&servers, 0).await;
     net.isolate(Some(old.server));
     let (_, _newer) = open_at_leader(&servers, term.term, &hello("run", 2)).await;
@@ -173,7 +173,7 @@ fn far_ahead(context: &Context) -> State {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_run_follows_the_reports_of_the_last_and_a_delayed_hello_is_refused() {
     let net = Arc::<Net>::default();
-    let servers = cluster(&net).await;
+    let servers = cluster(&net, 3).await;
     let (leader, first) = open_at_leader(&servers, 0, &hello("first", 1)).await;
     let digest = format!("sha256:{}", "a".repeat(64));
     let images = vec![ImageInfo {

@@ -142,11 +142,16 @@ pub async fn run(config: AgentConfig, stop: CancellationToken) -> Result<(), Api
     let agent = Agent::assemble(config.clone(), disk, name, member, scope.clone()).await?;
     let shared = Arc::clone(&agent.service.shared);
     let engine = agent.service.engine.clone();
+    let moves = agent.service.moves.clone();
+    let requests = poweroff::StopRequests {
+        signal: stop,
+        upgrade: agent.upgrade_requested.clone(),
+    };
     let running = async {
         let _cancels_scope = scope.drop_guard_ref();
         gantry_rpc::systemd::supervised("running", || async {}, agent.run(listener)).await
     };
-    let stopping = poweroff::stop_on_request(&shared, &engine, &stop, &scope);
+    let stopping = poweroff::stop_on_request(&shared, &engine, &moves, &requests, &scope);
     let (outcome, exit_by) = tokio::join!(running, stopping);
     if let Some(exit_by) = exit_by {
         poweroff::stop_remaining_processes(&config, exit_by.since(shared.clock.now())).await;
@@ -183,6 +188,8 @@ struct Agent {
     kubelet: TcpListener,
     pressure: pressure::Monitor,
     upgrader: Upgrader,
+    /// Cancelled when the agent must exit for a new binary.
+    upgrade_requested: CancellationToken,
 }
 
 /// The tasks of an agent, which end together.
@@ -345,11 +352,12 @@ impl Agent {
         })
         .await?;
         let socket = LocalSocket::bind(&config.run_dir, config.socket_group)?;
+        let upgrade_requested = CancellationToken::new();
         let upgrader = Upgrader::new(
             format!("node {name}"),
             &config.data_dir,
             config.remote_upgrade.clone(),
-            shutdown.clone(),
+            upgrade_requested.clone(),
         );
         let service = NodeService {
             usage: Arc::new(usage::Recorder::new(Arc::clone(&shared), containers.clone())),
@@ -389,6 +397,7 @@ impl Agent {
             kubelet,
             pressure,
             upgrader,
+            upgrade_requested,
         })
     }
 

@@ -9,6 +9,8 @@
 //! | 13 s | Hooks and stop signals. The replicas that the leader has not stopped stay assigned, and start again after the boot. |
 //! | 14 s | The node reports `shut_down`, and is down at once. The ingress exits, and what is left in the node's cgroup is killed. |
 //!
+//! A node whose volumes have standby copies gets up to [`LAST_COPY_TIMEOUT`] more before the last step, for a last update of each.
+//!
 //! **Invariant:** no step waits for another machine beyond its time, and the boot needs no record of how far the shutdown has got.
 
 use std::sync::atomic::Ordering;
@@ -24,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::AgentConfig;
 use crate::engine::Engine;
 use crate::host::blocking;
+use crate::moves::Moves;
 use crate::node::context::Shared;
 use crate::node::shutdown::Step;
 use crate::offline;
@@ -37,6 +40,10 @@ const SIGNAL_DELAY_MAX: DurationMs = DurationMs(3_000);
 /// How long containers may take to exit and be recorded after the last grace period.
 const EXIT_TIMEOUT: DurationMs = DurationMs(500);
 
+/// How long the node waits for the last updates of its standby copies, after its containers have stopped. Most of the data is copied
+/// while they stop. A copy that is not updated in time is not promoted automatically.
+const LAST_COPY_TIMEOUT: DurationMs = DurationMs::secs(20);
+
 /// How long the node tries to report to the leader that it has shut down. Otherwise it is down when its lease expires.
 const REPORT_TIMEOUT: DurationMs = DurationMs(500);
 
@@ -49,26 +56,44 @@ const STOP_TIMEOUT_MARGIN: DurationMs = DurationMs::secs(30);
 // The manual promises the longest grace period plus 5 s, of which systemd and a local server need a part.
 const _: () = assert!(SIGNAL_DELAY_MAX.0 + EXIT_TIMEOUT.0 + REPORT_TIMEOUT.0 <= 4_000);
 const _: () = assert!(WITHDRAWAL_TIMEOUT.0 < SIGNAL_DELAY_MAX.0);
+const _: () =
+    assert!(SIGNAL_DELAY_MAX.0 + EXIT_TIMEOUT.0 + LAST_COPY_TIMEOUT.0 + REPORT_TIMEOUT.0 < STOP_TIMEOUT_MARGIN.0);
 
-/// Cancels the agent's `scope` after `stop`. If the machine is shutting down, first takes the node out of service, and returns the time
-/// by which its processes must have exited.
+/// The ways in which the agent is asked to exit.
+pub(crate) struct StopRequests {
+    /// Cancelled by SIGTERM, which may be part of a shutdown of the machine.
+    pub(crate) signal: CancellationToken,
+    /// Cancelled to restart with a new binary.
+    pub(crate) upgrade: CancellationToken,
+}
+
+/// Cancels the agent's `scope` after one of the `requests`. If the machine is shutting down, first takes the node out of service, and
+/// returns the time by which its processes must have exited.
 pub(crate) async fn stop_on_request(
     shared: &Shared,
     engine: &Engine,
-    stop: &CancellationToken,
+    moves: &Moves,
+    requests: &StopRequests,
     scope: &CancellationToken,
 ) -> Option<Timestamp> {
     let _cancels_scope = scope.drop_guard_ref();
-    scope.run_until_cancelled(stop.cancelled()).await?;
+    let is_upgrade = tokio::select! {
+        () = scope.cancelled() => return None,
+        () = requests.signal.cancelled() => false,
+        () = requests.upgrade.cancelled() => true,
+    };
     let began_at = shared.clock.now();
-    if !is_machine_stopping().await {
+    if is_upgrade || !is_machine_stopping().await {
+        moves.announce_agent_stop().await;
         return None;
     }
     let grace = longest_grace_period(shared, engine);
     let exit_by = began_at.after(SIGNAL_DELAY_MAX + grace);
     tracing::info!(%grace, "the machine is shutting down; stopping all containers");
     systemd::extend_stop_timeout("stopping containers", (grace + STOP_TIMEOUT_MARGIN).to_std()).await;
-    scope.run_until_cancelled(shut_down(shared, began_at, exit_by)).await;
+    scope
+        .run_until_cancelled(shut_down(shared, moves, began_at, exit_by))
+        .await;
     Some(exit_by)
 }
 
@@ -108,29 +133,19 @@ fn longest_grace_period(shared: &Shared, engine: &Engine) -> DurationMs {
     of_replicas.chain(of_containers).max().unwrap_or_default()
 }
 
-async fn shut_down(shared: &Shared, began_at: Timestamp, exit_by: Timestamp) {
-    let shutdown = &shared.node_shutdown;
+async fn shut_down(shared: &Shared, moves: &Moves, began_at: Timestamp, exit_by: Timestamp) {
     let held_addresses = !shared.dynamic_info.borrow().floating_addresses.is_empty();
+    let last_copies = moves.request_last_copies();
     set_condition(shared, NodeCondition::ShuttingDown);
-    shutdown.advance(Step::Withdraw);
-    if !completes_by(
-        shared,
-        began_at.after(WITHDRAWAL_TIMEOUT),
-        shutdown.withdrawn.cancelled(),
-    )
-    .await
-    {
-        tracing::warn!("the leader has not confirmed in time that no node routes to this one; requests may fail");
-    }
-    shutdown.advance(Step::Stop { exit_by });
-    if !completes_by(shared, exit_by.after(EXIT_TIMEOUT), shutdown.finished()).await {
+    if !stop_containers(shared, began_at, exit_by).await {
         // The node must not claim that nothing runs.
         tracing::warn!("not all containers have stopped in time; killing them");
         return;
     }
-    if shared.csi.has_volumes() && !completes_by(shared, exit_by, shared.csi.all_unstaged()).await {
-        tracing::warn!("not all CSI volumes were unstaged in time; they stay attached to this node");
-    }
+    tokio::join!(
+        moves.complete_last_copies(last_copies, LAST_COPY_TIMEOUT),
+        unstage_csi_volumes(shared, exit_by)
+    );
     if held_addresses {
         // The new holder passes the open connections back to this node.
         shared.clock.sleep_until(Some(began_at.after(SIGNAL_DELAY_MAX))).await;
@@ -139,6 +154,24 @@ async fn shut_down(shared: &Shared, began_at: Timestamp, exit_by: Timestamp) {
     if shared.has_session.load(Ordering::Relaxed) {
         let _ = timeout(REPORT_TIMEOUT.to_std(), report_completion(shared)).await;
         tracing::warn!("the leader has not confirmed the shutdown; the node is down when its lease expires");
+    }
+}
+
+/// Withdraws the replicas from the endpoints, and stops all containers. Returns whether they have exited in time.
+async fn stop_containers(shared: &Shared, began_at: Timestamp, exit_by: Timestamp) -> bool {
+    let shutdown = &shared.node_shutdown;
+    shutdown.advance(Step::Withdraw);
+    let withdrawn_by = began_at.after(WITHDRAWAL_TIMEOUT);
+    if !completes_by(shared, withdrawn_by, shutdown.withdrawn.cancelled()).await {
+        tracing::warn!("the leader has not confirmed in time that no node routes to this one; requests may fail");
+    }
+    shutdown.advance(Step::Stop { exit_by });
+    completes_by(shared, exit_by.after(EXIT_TIMEOUT), shutdown.finished()).await
+}
+
+async fn unstage_csi_volumes(shared: &Shared, exit_by: Timestamp) {
+    if shared.csi.has_volumes() && !completes_by(shared, exit_by, shared.csi.all_unstaged()).await {
+        tracing::warn!("not all CSI volumes were unstaged in time; they stay attached to this node");
     }
 }
 

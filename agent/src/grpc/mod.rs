@@ -36,11 +36,12 @@ use gantry_proto::api::{
 };
 use gantry_proto::internal::node_agent_server::NodeAgent;
 use gantry_proto::internal::{
-    BackUpVolumeReply, BackUpVolumeRequest, CancelBackupRequest, CheckBackupsRequest, CheckIsolationReply,
-    DescribeMoveReply, DescribeMoveRequest, FetchManifestRequest, FreezeVolumesRequest, GetBlobRequest, HashBlobReply,
-    ListTagsReply, MakeDeltaReply, MakeDeltaRequest, PeakUsage, PeakUsageRequest, PinImageRequest,
-    PrepareRestoreRequest, PullVolumeRequest, PutManifestRequest, RenameVolumeRequest, ResolveTagReply,
-    RetainBlobRequest, SnapshotList, UploadPiece, UploadReply, UploadRequest, UsageQuery, UsageSums, VolumeRepository,
+    AnnounceStopReply, AnnounceStopRequest, BackUpVolumeReply, BackUpVolumeRequest, CancelBackupRequest,
+    CheckBackupsRequest, CheckIsolationReply, DescribeMoveReply, DescribeMoveRequest, FetchManifestRequest,
+    FreezeVolumesRequest, GetBlobRequest, HashBlobReply, ListTagsReply, MakeDeltaReply, MakeDeltaRequest, PeakUsage,
+    PeakUsageRequest, PinImageRequest, PrepareRestoreRequest, PullVolumeRequest, PutManifestRequest,
+    RenameVolumeRequest, ResolveTagReply, RetainBlobRequest, SnapshotList, UploadPiece, UploadReply, UploadRequest,
+    UsageQuery, UsageSums, VolumeRepository,
 };
 use gantry_rpc::require;
 use gantry_rpc::status::{from_error, to_error};
@@ -431,6 +432,14 @@ impl NodeAgent for NodeService {
     ) -> Result<Response<Self::FreezeVolumesStream>, Status> {
         let caller = require(&request, &[Role::Agent])?;
         respond(self.moves.serve_freeze(caller, request.into_inner()).await)
+    }
+
+    async fn announce_stop(
+        &self,
+        request: Request<AnnounceStopRequest>,
+    ) -> Result<Response<AnnounceStopReply>, Status> {
+        let caller = require(&request, &[Role::Agent])?;
+        respond(self.moves.serve_announcement(caller, request.into_inner()).await)
     }
 
     async fn back_up_volume(

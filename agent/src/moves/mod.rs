@@ -9,6 +9,7 @@ mod backup;
 mod csi;
 mod csi_lineage;
 mod inventory;
+mod planned_stop;
 mod readers;
 mod repository;
 pub(crate) mod repository_process;
@@ -24,6 +25,7 @@ mod verify;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
@@ -33,9 +35,10 @@ use gantry_model::volume_move::{
     CopyState, MoveAction, MoveAssignment, MoveReport, MoveRole, Origin, Transfer, next_action,
 };
 use gantry_model::{ApiError, DurationMs, MoveId, NodeId, Timestamp};
-use gantry_rpc::Channels;
+use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_rpc::task::JoinSetExt;
 use gantry_rpc::turns::Turns;
+use gantry_rpc::{Channels, CheckedChannel, Remote, WithLimits};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -46,6 +49,7 @@ use crate::drivers::volumes::LocalVolumes;
 use crate::engine::Engine;
 use crate::host::blocking;
 use crate::node::context::Shared;
+use planned_stop::{Announcements, SourceState};
 use restore::PreparedRestore;
 use store::MoveStore;
 
@@ -76,6 +80,10 @@ pub(crate) struct Moves {
     frozen: watch::Sender<BTreeMap<MoveId, CancellationToken>>,
     /// Until when the users of each standby copy are not frozen again.
     freeze_pauses: watch::Sender<BTreeMap<MoveId, Timestamp>>,
+    /// Whether this node, as the source of standby copies, is being stopped.
+    source_state: watch::Sender<SourceState>,
+    /// What the source of each standby copy on this node has announced.
+    announcements: watch::Sender<BTreeMap<MoveId, Announcements>>,
     restores: Arc<Mutex<BTreeMap<MoveId, PreparedRestore>>>,
     /// The volumes whose backup or check is running or waits for a slot, each with the token that cancels it.
     backing_up: watch::Sender<BTreeMap<String, CancellationToken>>,
@@ -135,6 +143,8 @@ impl Moves {
             dialer,
             frozen: watch::Sender::default(),
             freeze_pauses: watch::Sender::default(),
+            source_state: watch::Sender::default(),
+            announcements: watch::Sender::default(),
             restores: Arc::default(),
             listing: Arc::default(),
             backing_up: watch::Sender::default(),
@@ -202,6 +212,16 @@ impl Moves {
             .cloned()
     }
 
+    /// Returns a client for the other node of a transfer; `None` if its address is unknown.
+    fn client(&self, node: NodeId) -> Option<NodeAgentClient<CheckedChannel>> {
+        let view = self.shared.cluster_view.load();
+        let peer = view.peers.get(&node)?;
+        let address = SocketAddr::new(peer.address, peer.port).to_string();
+        // A cached connection would hold its reverse tunnel, if it needs one, long after the transfer.
+        let channel = self.channels.uncached(&address, Remote::Agent(node));
+        Some(NodeAgentClient::new(CheckedChannel(channel)).with_limits())
+    }
+
     fn state(&self, id: MoveId) -> Option<CopyState> {
         let info = self.shared.dynamic_info.borrow();
         info.volume_moves.get(&id).map(|report| report.state)
@@ -256,6 +276,7 @@ impl Moves {
             }
         }
         self.restores().remove(&id);
+        self.announcements.send_modify(|all| _ = all.remove(&id));
         id
     }
 

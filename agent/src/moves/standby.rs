@@ -20,6 +20,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status, Streaming};
 
+use super::planned_stop::SourceState;
 use super::source::{Access, denied, first_message};
 use super::store::MoveStore;
 use super::target::{Round, UNREACHABLE_MAX};
@@ -41,6 +42,7 @@ impl Moves {
         self.report_copy(transfer, None).await?;
         while !cancel.is_cancelled() {
             let started_at = self.shared.clock.now();
+            let announced = self.announcements_of(transfer.id).count();
             let error = self.update_copy(transfer, cancel).await.err();
             let error = error.filter(|_| !cancel.is_cancelled());
             if let Some(error) = &error {
@@ -54,6 +56,7 @@ impl Moves {
             });
             self.report_copy(transfer, reported.as_ref().map(|(error, _)| error))
                 .await?;
+            self.change_announcements(transfer.id, |known| known.end_round(announced));
             cancel
                 .run_until_cancelled(self.await_turn(transfer.id, started_at))
                 .await;
@@ -70,10 +73,18 @@ impl Moves {
     async fn await_turn(&self, id: MoveId, started_at: Timestamp) {
         let clock = &self.shared.clock;
         let mut assignments = self.shared.volume_moves.subscribe();
+        let mut announcements = self.announcements.subscribe();
         let ended_at = clock.now();
+        let mut retry_at = None;
         loop {
             let interval = self.interval(id);
+            let announced = self.announcements_of(id);
+            if announced.is_last_copy_due() {
+                return;
+            }
             let due_at = match self.state(id) {
+                // Nothing is promoted automatically until the next copy, so that must not wait for a long interval.
+                _ if !announced.follows_source() => *retry_at.get_or_insert(clock.now().after(RETRY_DELAY)),
                 Some(CopyState::Synced) => started_at
                     .after(interval)
                     .max(ended_at.after(DurationMs(interval.0 / 2))),
@@ -82,6 +93,7 @@ impl Moves {
             tokio::select! {
                 () = clock.sleep_until(Some(due_at)) => return,
                 _ = assignments.changed() => {}
+                _ = announcements.changed() => {}
             }
         }
     }
@@ -95,7 +107,7 @@ impl Moves {
             report.error = error.map(describe);
             if taken_at.is_some() {
                 report.state = CopyState::Synced;
-                report.copied = report.total;
+                report.set_follows_source(self.announcements_of(transfer.id).follows_source());
             }
         });
         Ok(())
@@ -104,6 +116,8 @@ impl Moves {
     async fn update_copy(&self, transfer: &Transfer, cancel: &CancellationToken) -> Result<(), ApiError> {
         let retry_time = self.interval(transfer.id).min(UNREACHABLE_MAX);
         self.copy_live(transfer, retry_time, cancel).await?;
+        // Read before the freeze is requested: one that is already held does not cover the writes until a stop.
+        let announced = self.announcements_of(transfer.id).count();
         let (volumes, taken_at) = self.copy_frozen(transfer, cancel).await?;
         let publish = move |store: &MoveStore, transfer: &Transfer| -> io::Result<()> {
             for volume in &volumes {
@@ -112,6 +126,7 @@ impl Moves {
             store.publish(transfer, taken_at)
         };
         self.on_disk(transfer, "complete the copy", publish).await?;
+        self.change_announcements(transfer.id, |known| known.record_copy(announced, taken_at));
         // These would fail a promotion, so they are reported before one is needed.
         self.fetch_images(transfer, cancel).await?;
         self.check_names(transfer).await
@@ -190,6 +205,7 @@ impl Moves {
             ..Scope::default()
         };
         self.await_next_freeze(access.id).await;
+        self.await_freezes_allowed(access.id).await?;
         let moved = transfer.clone();
         let failed = move |error: FreezeError| conflict(&transfer, error.to_string());
         let frozen = self.freeze(&scope).await.map_err(&failed)?;
@@ -221,16 +237,23 @@ impl Moves {
         Ok(ReceiverStream::new(responses))
     }
 
-    /// Returns the end of the pause after the last freeze, unless that has passed.
+    /// Returns the end of the pause after the last freeze, unless that has passed. The last copy of a shutdown needs no pause.
     fn next_freeze_at(&self, id: MoveId) -> Option<Timestamp> {
+        if *self.source_state.borrow() != SourceState::Running {
+            return None;
+        }
         let until = self.freeze_pauses.borrow().get(&id).copied();
         until.filter(|until| *until > self.shared.clock.now())
     }
 
     /// Waits for that. The target's live passes wait too, so that they directly precede the freeze.
     pub(super) async fn await_next_freeze(&self, id: MoveId) {
+        let mut source_state = self.source_state.subscribe();
         while let Some(until) = self.next_freeze_at(id) {
-            self.shared.clock.sleep_until(Some(until)).await;
+            tokio::select! {
+                () = self.shared.clock.sleep_until(Some(until)) => {}
+                _ = source_state.changed() => {}
+            }
         }
     }
 

@@ -2,8 +2,6 @@
 //!
 //! **Invariant:** the source chooses neither a name outside the transfer nor anything that mounts a path of this host.
 
-use std::net::SocketAddr;
-
 use futures::{StreamExt, TryStreamExt};
 use gantry_model::spec::ContainerSpec;
 use gantry_model::volume_move::{CopyState, Origin, PROGRESS_INTERVAL, Transfer};
@@ -11,8 +9,8 @@ use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode};
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_proto::internal::pull_volume_request::Piece;
 use gantry_proto::internal::{DescribeMoveRequest, MovedVolume, PullVolumeRequest, PullVolumeStart};
+use gantry_rpc::CheckedChannel;
 use gantry_rpc::status::to_error;
-use gantry_rpc::{CheckedChannel, Remote, WithLimits};
 use gantry_volume_sync::{Control, ErrorKind, Pass, Usage};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -299,14 +297,8 @@ impl<'a> Round<'a> {
     }
 
     pub(super) fn client(&self) -> Result<NodeAgentClient<CheckedChannel>, ApiError> {
-        let view = self.moves.shared.cluster_view.load();
-        let source = self.transfer.source;
-        let unknown = || ApiError::unavailable("source", "the address of the source is unknown");
-        let peer = view.peers.get(&source).ok_or_else(unknown)?;
-        let address = SocketAddr::new(peer.address, peer.port).to_string();
-        // A cached connection would hold its reverse tunnel, if it needs one, long after the transfer.
-        let channel = self.moves.channels.uncached(&address, Remote::Agent(source));
-        Ok(NodeAgentClient::new(CheckedChannel(channel)).with_limits())
+        let client = self.moves.client(self.transfer.source);
+        client.ok_or_else(|| ApiError::unavailable("source", "the address of the source is unknown"))
     }
 
     pub(super) async fn call<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, ApiError> {

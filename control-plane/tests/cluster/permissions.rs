@@ -598,7 +598,7 @@ fn nodes(table: &mut Table) {
     let methods = "ResolveTag ListTags \
         Logs Exec PortForward GetBlob ImportImage ExportImage RemoveImage BeginUpload WriteUpload UploadStatus CancelUpload \
         RetainBlob PutManifest PinImage UnpinImage Diagnose CheckIsolation SumUsage GetCurrentUsage DescribeMove PullVolume FreezeVolumes \
-        BackUpVolume CheckBackups CancelBackup RenameVolume ListSnapshots PrepareRestore FetchManifest HashBlob MakeDelta GetPeakUsage";
+        AnnounceStop BackUpVolume CheckBackups CancelBackup RenameVolume ListSnapshots PrepareRestore FetchManifest HashBlob MakeDelta GetPeakUsage";
     table.add_empty(methods, NONE);
 }
 

@@ -323,7 +323,7 @@ pub struct MoveAssignment {
 pub enum CopyState {
     /// The node holds nothing for the move.
     Idle,
-    /// The source has found the volumes movable, and serves them to the target.
+    /// The source has found the volumes movable, and serves them to the target. For a standby copy, see [`MoveReport::planned_stop`].
     Offered,
     /// Nothing on the source mounts the volumes or can start to. Durable.
     Sealed,
@@ -363,7 +363,7 @@ pub struct MoveReport {
     pub state: CopyState,
     /// The size of the volumes; 0 until it is known.
     pub total: ByteSize,
-    /// How much of it the target has.
+    /// How much of it the target has. For a complete standby copy, see [`Self::follows_source`].
     pub copied: ByteSize,
     /// Why the last action failed for good. It aborts a move that can still be cancelled.
     pub error: Option<String>,
@@ -386,5 +386,40 @@ impl MoveReport {
             taken_at: None,
             is_original_lost: false,
         }
+    }
+
+    /// Creates the report of the source of a standby copy whose agent or machine is being stopped on purpose. `last_copy` is the time
+    /// of a copy that was taken after all containers had stopped, by the target's clock.
+    #[must_use]
+    pub fn planned_stop(transfer: Transfer, last_copy: Option<Timestamp>) -> Self {
+        Self {
+            taken_at: last_copy,
+            ..Self::new(transfer, CopyState::Offered)
+        }
+    }
+
+    /// Returns whether this report of the source of a standby copy is a [`Self::planned_stop`].
+    #[must_use]
+    pub fn is_planned_stop(&self) -> bool {
+        self.state == CopyState::Offered
+    }
+
+    /// Returns whether the target of a standby copy can rule out that the source was stopped on purpose since the copy was taken: the
+    /// agent that has taken it is still running, and has received no announcement since.
+    ///
+    /// The answer is in `copied`, because agents and servers of every cluster version must be able to exchange it. That count is 0 from
+    /// the start of any agent until it has reached the source.
+    #[must_use]
+    pub fn follows_source(&self) -> bool {
+        self.copied > ByteSize::ZERO
+    }
+
+    /// Sets what [`Self::follows_source`] returns, in the report of a complete standby copy.
+    pub fn set_follows_source(&mut self, follows: bool) {
+        self.copied = match follows {
+            // The volumes may be empty.
+            true => self.total.max(ByteSize(1)),
+            false => ByteSize::ZERO,
+        };
     }
 }

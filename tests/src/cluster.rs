@@ -246,21 +246,31 @@ impl Cluster {
 
     /// Starts the agent on a host from a different binary.
     pub fn start_agent_from(&self, host: &str, binary: &str) {
-        self.spawn_agent(host, binary, &[]);
+        self.spawn_agent(host, &[binary], &[]);
     }
 
     /// Starts or restarts the agent on a host with additional options.
     pub fn start_agent_with(&self, host: &str, options: &[&str]) {
-        self.spawn_agent(host, &self.binary.borrow(), options);
+        self.spawn_agent(host, &[self.binary.borrow().as_str()], options);
     }
 
-    fn spawn_agent(&self, host: &str, binary: &str, options: &[&str]) {
+    /// Starts or restarts the agent on a host, so that it takes SIGTERM for a shutdown of its machine. A stub stands in for `systemctl`.
+    pub fn start_agent_for_shutdown(&self, host: &str) {
+        let stub = self.lab.write(host, "stubs/systemctl", "#!/bin/sh\necho stopping\n");
+        let _ = self.lab.exec(host, &["chmod", "+x", &stub]).ok();
+        let search_path = std::env::var("PATH").unwrap_or_default();
+        let path = format!("PATH={}:{search_path}", stub.trim_end_matches("/systemctl"));
+        let binary = self.binary.borrow();
+        self.spawn_agent(host, &["env", "NOTIFY_SOCKET=@none", &path, binary.as_str()], &[]);
+    }
+
+    /// `program` is the binary, after any wrapper.
+    fn spawn_agent(&self, host: &str, program: &[&str], options: &[&str]) {
         let address = format!("{}:7601", Lab::address(host));
         let token = self.token_file(&self.token("agent"));
         let parent = format!("gantry-{}-{host}", self.lab.name());
         let servers = self.token("servers");
         let command = [
-            binary,
             "agent",
             "--join",
             &servers,
@@ -273,7 +283,9 @@ impl Cluster {
             "--cgroup-parent",
             &parent,
         ];
-        let process = self.lab.spawn(host, "agent.log", &[&command[..], options].concat());
+        let process = self
+            .lab
+            .spawn(host, "agent.log", &[program, &command[..], options].concat());
         self.processes.borrow_mut().insert(format!("agent {host}"), process);
         let options = options.iter().map(ToString::to_string).collect();
         self.agent_options.borrow_mut().insert(host.to_string(), options);

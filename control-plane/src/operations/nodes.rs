@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::event::EventKind;
 use gantry_model::object::{Availability, Node, NodeStatus, Role, check_label};
+use gantry_model::volume_copy::CopyKind;
 use gantry_model::{ApiError, DurationMs, NodeId, ObjectRef};
 use gantry_proto::Convert;
 use gantry_proto::api::{RemoveNodeRequest, UpdateNodeRequest};
+use gantry_reconcile::usable_copies::SpareCopy;
 use gantry_reconcile::{describe_data_holding, may_abandon, remove_node};
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
-use crate::agents::volume_backups;
 use crate::context::Context;
 use crate::context::current_call::Call;
 use crate::context::lookup;
@@ -78,7 +79,7 @@ fn edit(node: &mut Node, request: &UpdateNodeRequest) -> Result<(), ApiError> {
 /// Removes a node that is down, or any node with `force`. Its replicas are rescheduled.
 ///
 /// # Errors
-/// Fails if the node is unknown, is ready (without `force`), or holds service volumes (without `abandon_volumes`).
+/// Fails if the node is unknown, is ready (without `force`), or holds service volumes or their last copies (without `abandon_volumes`).
 pub async fn remove(context: &Context, request: &RemoveNodeRequest) -> Result<(), ApiError> {
     context.commit(|state| decide_removal(context, state, request)).await?;
     Ok(())
@@ -211,25 +212,37 @@ fn abandoned_volumes(state: &State, node: &Node, request: &RemoveNodeRequest) ->
             format!("abandoned {list}"),
         )));
     }
-    let keep = match node.status {
-        NodeStatus::Ready => "move its volumes with `gantry node drain`",
-        NodeStatus::Down => "start the node again",
-    };
-    let hint = format!(
-        "{keep}, or add --abandon-volumes: the replicas then start elsewhere without their data, except those that mount a project directory"
-    );
+    let hint = abandon_hint(state, node);
     let hint = recovery_hint(state, node).map_or_else(|| hint.clone(), |first| format!("{first}; otherwise {hint}"));
     Err(ApiError::conflict(object, format!("removing it would abandon {list}")).hint(hint))
 }
 
+/// Describes how to keep the node's data, and what `--abandon-volumes` does.
+fn abandon_hint(state: &State, node: &Node) -> String {
+    let has_originals = state.volumes_holding(node).next().is_some();
+    let has_last_copies = SpareCopy::on(state, node).iter().any(|spare| spare.is_last(state));
+    if has_last_copies && !has_originals {
+        return "start the volume's own node again, or keep this node up and continue from its copy with `gantry volume promote` or \
+                `gantry volume adopt`; add --abandon-volumes to give up what may be the last copy"
+            .to_string();
+    }
+    let keep = match node.status {
+        NodeStatus::Ready => "move its volumes with `gantry node drain`",
+        NodeStatus::Down => "start the node again",
+    };
+    format!(
+        "{keep}, or add --abandon-volumes: the replicas then start elsewhere without their data, except those that mount a project directory"
+    )
+}
+
 /// Names the commands that can recover the volumes of a lost node.
 fn recovery_hint(state: &State, node: &Node) -> Option<String> {
-    let volumes = state.volumes_pinned_to(node.id);
-    let volumes: Vec<_> = volumes
-        .filter_map(|record| volume_backups::protection(state, record))
-        .collect();
-    let has_standby = volumes.iter().any(|volume| volume.standby_taken_at_ms.is_some());
-    let has_backup = volumes.iter().any(|volume| volume.has_backup_policy);
+    let volumes: Vec<_> = state.volumes_pinned_to(node.id).collect();
+    let has_standby = volumes
+        .iter()
+        .flat_map(|volume| SpareCopy::of(state, volume))
+        .any(|spare| spare.kind == CopyKind::Standby);
+    let has_backup = volumes.iter().any(|volume| state.backup_policy(volume).is_some());
     let commands = [
         has_standby.then_some("`gantry volume promote --force NAME` to use a standby copy"),
         has_backup.then_some("`gantry volume restore --force NAME` to use a backup"),

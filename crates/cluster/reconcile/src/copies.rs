@@ -621,7 +621,8 @@ pub fn list_command(record: &VolumeRecord) -> String {
 }
 
 /// Returns the argument by which a command finds the record, also in the directory of another project.
-pub(crate) fn argument(record: &VolumeRecord) -> RemedyTarget {
+#[must_use]
+pub fn argument(record: &VolumeRecord) -> RemedyTarget {
     RemedyTarget::new(record.user.namespace.as_str(), record.key.trim_end_matches('.'))
 }
 

@@ -1,10 +1,14 @@
-//! The volumes that a drain waits for or leaves behind, and what CSI volumes add to them.
+//! The volumes that a drain waits for or leaves behind, and what CSI volumes and spare copies add to them.
 
 use gantry_model::NodeId;
 use gantry_model::csi::{CsiAttachment, CsiPhase};
+use gantry_model::object::Node;
+use gantry_model::volume_move::VolumeMove;
 use gantry_state::State;
 
 use crate::csi_placement::inline_drivers;
+use crate::move_group::MoveGroup;
+use crate::usable_copies::SpareCopy;
 use crate::{move_group, volumes};
 
 /// Data that is still on a drained node.
@@ -62,5 +66,48 @@ fn describe_detach(attachment: &CsiAttachment) -> DrainedVolume {
             failure.unwrap_or_default()
         ),
         stays: false,
+    }
+}
+
+/// Returns the spare copies that the node must not be switched off with: the last ones, and unless it keeps its volumes, the standby
+/// copies that no other node has replaced yet.
+pub(crate) fn needed_copies(state: &State, node: &Node) -> Vec<DrainedVolume> {
+    let mut needed = Vec::new();
+    for spare in SpareCopy::on(state, node) {
+        if spare.is_last(state) {
+            needed.push(DrainedVolume {
+                key: spare.volume.key.clone(),
+                reason: format!(
+                    "{}: it may be the last copy, so it stays",
+                    spare.describe_as_last(state)
+                ),
+                stays: true,
+            });
+        } else if let Some(record) = spare.protects(state).filter(|_| move_group::is_evacuating(node)) {
+            needed.push(describe_replacement(state, &spare, record));
+        }
+    }
+    needed
+}
+
+/// Describes how far another node has taken over a standby copy. `record` is the volume's current standby copy.
+fn describe_replacement(state: &State, spare: &SpareCopy<'_>, record: &VolumeMove) -> DrainedVolume {
+    let target = state.node_name(record.transfer.target);
+    let progress = if record.transfer.target == spare.node.id {
+        MoveGroup::to_replace(state, spare.volume)
+            .and_then(|group| group.choose_standby(state, Some(spare.node.id)))
+            .map(|_| "waiting to be replaced".to_string())
+            .map_err(|error| format!("cannot be replaced: {error}"))
+    } else if let Some(failure) = &record.failure {
+        Err(format!("its successor on node {target} is failing: {failure}"))
+    } else {
+        Ok(format!("waiting until node {target} has a complete copy"))
+    };
+    let stays = progress.is_err();
+    let (Ok(reason) | Err(reason)) = progress;
+    DrainedVolume {
+        key: spare.volume.key.clone(),
+        reason: format!("{spare}: {reason}"),
+        stays,
     }
 }

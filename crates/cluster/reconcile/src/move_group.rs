@@ -10,6 +10,7 @@ use gantry_scheduler::{Tenant, eligible};
 use gantry_state::State;
 
 use crate::move_error::{MoveError, TargetProblem};
+use crate::usable_copies::Original;
 use crate::{copies, volumes};
 
 /// Maximum number of unfinished moves to one node. It leaves room among the node's reports for outgoing and ended moves.
@@ -39,7 +40,7 @@ impl MoveGroup {
     /// Why the data cannot move.
     pub fn of(state: &State, record: &VolumeRecord) -> Result<Self, MoveError> {
         let standby = state.standby_of(&record.key);
-        if record.lost.is_some() || standby.is_some_and(|volume_move| state.has_lost_volume(volume_move)) {
+        if record.lost.is_some() || standby.is_some_and(|standby| Original::of_move(state, standby) == Original::Lost) {
             return Err(MoveError::Lost {
                 volume: record.kind.describe(&record.name),
             });
@@ -225,13 +226,36 @@ impl MoveGroup {
     /// # Errors
     /// Why the node cannot be the target.
     pub fn check_target(&self, state: &State, node: &Node) -> Result<(), MoveError> {
-        let reject = |error| Err(MoveError::target(node, error));
         if node.id == self.source && state.is_ready(node.id) {
-            return reject(TargetProblem::IsSource);
+            return Err(MoveError::target(node, TargetProblem::IsSource));
         }
         if !node.is_schedulable() {
-            return reject(TargetProblem::Unschedulable);
+            return Err(MoveError::target(node, TargetProblem::Unschedulable));
         }
+        self.check_receiver(state, node)?;
+        self.check_eligible(state, node)?;
+        match self.lacking_resource(state, node) {
+            Some(resource) => Err(MoveError::target(node, TargetProblem::LacksResource { resource })),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that the standby copy on the node can become the volumes, and that the users can then run. A drained node need not run
+    /// them, since its drain moves the volumes on.
+    ///
+    /// # Errors
+    /// Why the copy cannot be promoted.
+    pub fn check_promotion_target(&self, state: &State, node: &Node) -> Result<(), MoveError> {
+        if is_evacuating(node) && self.choose_target(state).is_ok() {
+            self.check_receiver(state, node)
+        } else {
+            self.check_target(state, node)
+        }
+    }
+
+    /// Checks that the node can take the data, whether or not it can run the users.
+    fn check_receiver(&self, state: &State, node: &Node) -> Result<(), MoveError> {
+        let reject = |error| Err(MoveError::target(node, error));
         let mut retiring = state
             .volume_moves()
             .filter(|volume_move| volume_move.phase == MovePhase::Retiring);
@@ -246,11 +270,7 @@ impl MoveGroup {
         if let Some(name) = self.names.iter().find(|name| node.facts.volumes.contains_key(*name)) {
             return reject(TargetProblem::NameTaken { name: name.clone() });
         }
-        self.check_eligible(state, node)?;
-        match self.lacking_resource(state, node) {
-            Some(resource) => reject(TargetProblem::LacksResource { resource }),
-            None => Ok(()),
-        }
+        Ok(())
     }
 
     /// Checks that the node meets the constraints of the users, and that the namespaces of the data may use it.

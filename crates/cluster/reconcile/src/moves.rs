@@ -163,12 +163,16 @@ pub fn describe(state: &State, record: &VolumeMove) -> String {
     }
 }
 
-/// Returns the data that a drain has yet to move off the node, unless it keeps volumes, and the volumes to detach.
+/// Returns the data that a drain has yet to move off the node, unless it keeps volumes, the volumes to detach, and the spare copies
+/// that are still needed.
 #[must_use]
 pub fn left_to_drain(state: &State, node: NodeId) -> Vec<DrainedVolume> {
-    let attached = crate::drained_volumes::left_to_detach(state, node);
+    let mut unmoved = crate::drained_volumes::left_to_detach(state, node);
+    if let Some(node) = state.node(node) {
+        unmoved.extend(crate::drained_volumes::needed_copies(state, node));
+    }
     if !state.node(node).is_some_and(is_evacuating) {
-        return attached;
+        return unmoved;
     }
     let left = |record: &VolumeRecord| {
         let last = state
@@ -201,6 +205,6 @@ pub fn left_to_drain(state: &State, node: NodeId) -> Vec<DrainedVolume> {
     volumes_to_drain(state, node)
         .chain(leaving)
         .map(left)
-        .chain(attached)
+        .chain(unmoved)
         .collect()
 }

@@ -31,6 +31,7 @@ use gantry_model::{ByteSize, Hint, MilliCpu, NodeId, Remedy, ServiceId, hint};
 use gantry_scheduler::{Tenant, VolumeDemand, eligible, may_stay, meets_constraints};
 use gantry_state::{State, VolumeClaim};
 
+use crate::usable_copies::SpareCopy;
 use crate::{copies, csi_placement, joins, released};
 pub use conflicts::check_volumes;
 
@@ -599,8 +600,9 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Hint)
         } else {
             "is down"
         };
+        let standby = promotion_obstacle(state, replica, spec).unwrap_or_default();
         return Some((
-            format!("waiting for node {name}, which {status}: pinned by {what}"),
+            format!("waiting for node {name}, which {status}: pinned by {what}{standby}"),
             hint!(
                 "start node {name} again; {}to discard the data, {}",
                 failover,
@@ -629,15 +631,29 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Hint)
     }
 }
 
+/// The clause that explains why a standby copy has not replaced the replica's volumes, if its policy promises that.
+fn promotion_obstacle(state: &State, replica: &Replica, spec: &ServiceSpec) -> Option<String> {
+    if !spec.promotes_automatically() {
+        return None;
+    }
+    let claims = state.claims_of(replica);
+    let standby = claims.iter().find_map(|claim| state.standby_of(&claim.key))?;
+    let target = state.node_name(standby.transfer.target);
+    Some(format!(
+        "; standby copy on node {target}: {}",
+        standby.failure.as_ref()?
+    ))
+}
+
 /// The part of a hint that continues without a node that is down, if a volume of the replica has a standby copy or a backup.
 fn failover_hint(state: &State, replica: &Replica) -> Option<Hint> {
     for claim in state.claims_of(replica) {
         let Some(record) = state.volume(&claim.key) else {
             continue;
         };
-        let has_standby = copies::of(state, record)
+        let has_standby = SpareCopy::of(state, record)
             .iter()
-            .any(|located| located.copy.kind == CopyKind::Standby);
+            .any(|spare| spare.kind == CopyKind::Standby);
         let volume = copies::argument(record);
         let remedy = if has_standby {
             Remedy::PromoteVolume { volume, force: true }

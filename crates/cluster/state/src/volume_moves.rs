@@ -64,12 +64,6 @@ impl State {
         is_reported || volumes.any(|volume| volume.lost.is_some() || volume.fault.is_some())
     }
 
-    /// Whether the source is up and has the volumes.
-    #[must_use]
-    pub fn is_source_intact(&self, record: &VolumeMove) -> bool {
-        self.is_ready(record.transfer.source) && !self.has_lost_volume(record)
-    }
-
     /// Whether an existing service mounts the data.
     #[must_use]
     pub fn has_users(&self, record: &VolumeRecord) -> bool {

@@ -191,3 +191,60 @@ fn a_restarted_agent_thaws_what_it_has_left_frozen() {
     until_copied(&cluster, taken_at);
     assert_eq!(cluster.containers("h2"), running);
 }
+
+/// Sends SIGTERM to the agent of a host, and waits for its exit.
+fn terminate_agent(cluster: &Cluster, host: &str) {
+    let agent = cluster.process("agent", host);
+    agent.signal("TERM");
+    until("the agent has exited", || {
+        (!agent.is_alive()).then_some(()).ok_or_else(|| "it runs".to_string())
+    });
+}
+
+fn until_event(cluster: &Cluster, text: &str) {
+    until(&format!("an event says {text:?}"), || {
+        let events = cluster.gantry(&["events"]).out;
+        events.contains(text).then_some(()).ok_or(events)
+    });
+}
+
+#[test]
+fn no_write_is_lost_by_a_stop_of_the_agent_or_a_shutdown() {
+    // No regular copy is due during the test.
+    let cluster = start("{ every: 10m, promote: auto, max_age: 1h }");
+    let first_copy = until_copied(&cluster, 0);
+
+    // The writer outlives its agent until the lease expires, so no copy has all of its writes.
+    terminate_agent(&cluster, "h2");
+    let withheld = "not promoted automatically";
+    let _ = cluster.until_remedy("explain db", withheld, "volume promote");
+    let _ = cluster.until_remedy("doctor", withheld, "volume promote");
+    cluster.start_agent_for_shutdown("h2");
+    until_copied(&cluster, first_copy);
+    until_writing(&data(&cluster, "h2"));
+    assert!(!data(&cluster, "h3").exists());
+
+    terminate_agent(&cluster, "h2");
+    let written = numbers(&data(&cluster, "h2").join("a"));
+    until_promoted(&cluster);
+    let promoted = numbers(&data(&cluster, "h3").join("a"));
+    assert!(promoted.starts_with(&written), "{} lines were written", written.len());
+    until_event(&cluster, "with every write");
+}
+
+#[test]
+fn the_node_with_the_last_copy_is_removed_only_with_abandon_volumes() {
+    let cluster = start("{ every: 5s }");
+    cluster.lab.disconnect("h2");
+    let _ = cluster.until_remedy("explain db", "which is down", "volume promote");
+    let last = "the standby copy of volume shop_data (shop/db), whose own node h2 is down";
+    let drained = cluster.gantry(&["node", "drain", "h3", "--wait"]);
+    assert!(drained.out.contains(last) || drained.err.contains(last), "{drained:?}");
+
+    let refused = cluster.gantry(&["node", "rm", "--force", "h3"]);
+    assert!(refused.code != 0 && refused.err.contains(last), "{refused:?}");
+    let _ = cluster
+        .gantry(&["node", "rm", "--force", "--abandon-volumes", "h3"])
+        .ok();
+    until_event(&cluster, &format!("abandoned {last}"));
+}

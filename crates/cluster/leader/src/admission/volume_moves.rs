@@ -23,6 +23,7 @@ use gantry_model::volume_move::{MOVE_REPORTS_MAX, MovePhase, Origin, VolumeMove}
 use gantry_model::{ApiError, ByteSize, MoveId, NodeId, Timestamp};
 use gantry_reconcile::copies;
 use gantry_reconcile::moves::{MoveGroup, describe, is_evacuating};
+use gantry_reconcile::usable_copies::Original;
 use gantry_state::{State, Transaction};
 
 use super::Decision;
@@ -158,7 +159,7 @@ pub fn promote(
 
 /// Checks that the standby copy of `record` is the best data left, and that its node can run the users.
 fn check_promotion(state: &State, volume: &VolumeRecord, record: &VolumeMove, target: &Node) -> Result<(), ApiError> {
-    if state.is_source_intact(record) {
+    if Original::of_move(state, record) == Original::Intact {
         let reason = "its node is up, and has newer data than the standby copy";
         let hint = format!("run `gantry volume move {} {}`", volume.name, target.name);
         return Err(cannot("promote", volume, reason).hint(hint));

@@ -24,6 +24,7 @@ use gantry_model::{DurationMs, NodeId, Timestamp};
 use gantry_reconcile::moves::{
     MoveError, MoveGroup, is_evacuating, is_given_up, preceding_move, stop_blocker, unfenced_user, users,
 };
+use gantry_reconcile::usable_copies::Original;
 use gantry_reconcile::{TURN_WAIT_MAX, View};
 use gantry_state::{State, Transaction};
 
@@ -193,7 +194,8 @@ fn check_replacement<'a>(state: &'a State, record: &VolumeMove) -> Result<&'a No
         });
     }
     // Its data is newer than a standby copy or a backup. An adopted copy was chosen in spite of it.
-    if transfer.is_failover() && transfer.origin != Origin::Adopted && state.is_source_intact(record) {
+    let is_intact = Original::of_move(state, record) == Original::Intact;
+    if transfer.is_failover() && transfer.origin != Origin::Adopted && is_intact {
         return Err(AbortReason::SourceReturned);
     }
     for key in &record.keys {

@@ -12,11 +12,15 @@
 //!   The age counts until alpha went down, and not until now: no write has been lost since.
 //! - Alpha goes down 10 minutes after the last copy. The record shows why it is not promoted, and the copy is kept for an operator,
 //!   even if the policy is then removed.
+//! - Alpha is shut down. The copy is promoted if alpha has updated it after stopping the users, and otherwise waits for alpha's boot.
+//!
+//! What a copy lacks, and whether it may be the last, is decided in [`gantry_reconcile::usable_copies`].
 
-use gantry_model::object::{Availability, Node, VolumeRecord};
+use gantry_model::object::{Availability, Node, Service, Suspension, VolumeRecord};
 use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
 use gantry_model::{DurationMs, MoveId, NodeId, Timestamp};
 use gantry_reconcile::moves::{MoveError, MoveGroup, unfenced_user};
+use gantry_reconcile::usable_copies::{MissingWrites, Original, PlannedStop, is_last_standby};
 use gantry_state::{State, Transaction};
 
 use super::writes;
@@ -56,9 +60,8 @@ pub(super) fn start(
 fn needs_standby(state: &State, volume: &VolumeRecord) -> bool {
     state.standby_policy(volume).is_some()
         && volume.used
-        && volume.lost.is_none()
-        && state.is_ready(volume.node)
         && state.standby_of(&volume.key).is_none()
+        && Original::of(state, volume) == Original::Intact
 }
 
 /// Returns whether all of the group's data is on its node and beyond doubt, and no move or other standby copy covers any of it.
@@ -151,19 +154,17 @@ fn check_needed<'a>(state: &'a State, now: Timestamp, record: &VolumeMove) -> Re
     let target = state.node(record.transfer.target).ok_or(DiscardReason::TargetRemoved)?;
     check_promotable(state, record)?;
     // The copy may be all that is left of the data, so none of the reasons below is good enough.
-    let has_copy = state.standby_taken_at(record).is_some();
-    if has_copy && !state.is_source_intact(record) && !is_abandoned(state, record) {
+    if is_last_standby(state, record) && !is_abandoned(state, record) {
         return Ok(target);
     }
     let volume = volumes(state, record)
         .find(|volume| state.standby_policy(volume).is_some())
         .ok_or(DiscardReason::NotRequested)?;
-    if state.has_lost_volume(record) {
-        return Err(DiscardReason::VolumesLost);
-    }
-    // No other node could make a copy now.
-    if !state.is_ready(record.transfer.source) {
-        return Ok(target);
+    match Original::of_move(state, record) {
+        Original::Lost => return Err(DiscardReason::VolumesLost),
+        // No other node could make a copy now.
+        Original::Unreachable => return Ok(target),
+        Original::Intact => {}
     }
     let group = MoveGroup::to_replace(state, volume)?;
     if group.keys != record.keys {
@@ -239,7 +240,7 @@ fn is_abandoned(state: &State, record: &VolumeMove) -> bool {
         is_any_used |= state.has_users(volume);
     }
     // The policy also disappears with a deleted service, which is no decision about the data.
-    !is_any_kept || (is_any_used && state.has_lost_volume(record))
+    !is_any_kept || (is_any_used && Original::of_move(state, record) == Original::Lost)
 }
 
 /// Why a standby copy is not promoted.
@@ -255,6 +256,10 @@ pub(crate) enum PromotionError {
         node: String,
         max_age: DurationMs,
     },
+    #[error("node {node} {stop}")]
+    PlannedStop { node: String, stop: PlannedStop },
+    #[error("the services that use the volumes are stopped")]
+    NoUsers,
     #[error("{replica} may still be running")]
     UserUnfenced { replica: String },
     #[error("the copy lacks volume {key}")]
@@ -283,16 +288,7 @@ fn check_automatic_promotion(
     if moves.any(|other| !other.phase.has_outcome()) {
         return Err(PromotionError::MovePending);
     }
-    let taken_at = state.standby_taken_at(record).ok_or(PromotionError::NoCompleteCopy)?;
-    // The span of the writes that a promotion gives up, rounded up to whole seconds.
-    let age = DurationMs::secs(source.status_since.since(taken_at).0.div_ceil(1000));
-    if age > max_age {
-        return Err(PromotionError::TooOld {
-            age,
-            node: source.name.clone(),
-            max_age,
-        });
-    }
+    check_missing_writes(state, record, source, max_age)?;
     if let Some(replica) = unfenced_user(state, source.id, &record.keys) {
         return Err(PromotionError::UserUnfenced {
             replica: replica.object(),
@@ -302,6 +298,30 @@ fn check_automatic_promotion(
     // If both nodes were down, the target may merely be the first to return.
     let has_target_stayed_up = target.status_since < source.status_since;
     Ok(has_target_stayed_up || now.since(target.status_since) >= RECONNECT_WAIT)
+}
+
+/// Checks that the policy accepts the loss of the writes that the copy lacks, and that a replica would gain from it.
+fn check_missing_writes(
+    state: &State,
+    record: &VolumeMove,
+    source: &Node,
+    max_age: DurationMs,
+) -> Result<(), PromotionError> {
+    let node = source.name.clone();
+    match MissingWrites::of(state, record).ok_or(PromotionError::NoCompleteCopy)? {
+        MissingWrites::None => Ok(()),
+        MissingWrites::UntilPlannedStop(stop) => Err(PromotionError::PlannedStop { node, stop }),
+        MissingWrites::UntilFailure(age) if age > max_age => Err(PromotionError::TooOld { age, node, max_age }),
+        MissingWrites::UntilFailure(_) => {
+            let mut users = volumes(state, record).flat_map(|volume| state.users_of(volume));
+            users.any(wants_replicas).then_some(()).ok_or(PromotionError::NoUsers)
+        }
+    }
+}
+
+/// A sleeping service wants replicas, because the next request wakes it.
+fn wants_replicas(service: &Service) -> bool {
+    service.suspension != Some(Suspension::Stopped) && service.spec.mode.slots() != Some(0)
 }
 
 /// Returns the age up to which every policy of the volumes allows an automatic promotion; `None` if one allows none, or there is none.
@@ -314,7 +334,7 @@ fn promote_max_age(state: &State, record: &VolumeMove) -> Option<DurationMs> {
     lowest
 }
 
-/// Checks that the copy has every volume of the users that is not lost, and that its node can run them.
+/// Checks that the copy has every volume of the users that is not lost, and that they can run after its promotion.
 pub(crate) fn check_target(state: &State, record: &VolumeMove, target: &Node) -> Result<(), PromotionError> {
     let has_fault = volumes(state, record).any(|volume| volume.fault.is_some());
     for volume in volumes(state, record) {
@@ -327,7 +347,7 @@ pub(crate) fn check_target(state: &State, record: &VolumeMove, target: &Node) ->
         if !has_fault {
             group.check_undisputed(state)?;
         }
-        group.check_target(state, target)?;
+        group.check_promotion_target(state, target)?;
     }
     Ok(())
 }

@@ -28,6 +28,7 @@ use gantry_model::volume_move::{MovePhase, Origin, ReplacedCopy, Transfer, Volum
 use gantry_model::{DurationMs, MoveId, NodeId, ObjectRef, Timestamp};
 use gantry_reconcile::copies;
 use gantry_reconcile::moves::{MoveGroup, describe};
+use gantry_reconcile::usable_copies::{MissingWrites, Original};
 use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
 
 use crate::writes::unchanged;
@@ -232,7 +233,7 @@ fn put_volume(state: &State, volume: VolumeRecord, transaction: &mut Transaction
 
 /// Completes a transaction with the write of the move, and with its event if the phase has one.
 fn store(state: &State, record: VolumeMove, mut transaction: Transaction) -> Transaction {
-    if let Some(kind) = event_kind(&record) {
+    if let Some(kind) = event_kind(state, &record) {
         let name = record.transfer.names.first().or(record.keys.first());
         let object = ObjectRef::volume(&record.namespace, name.map_or("", |name| name.trim_end_matches('.')));
         let message = if record.phase == MovePhase::Retiring {
@@ -248,24 +249,42 @@ fn store(state: &State, record: VolumeMove, mut transaction: Transaction) -> Tra
     transaction
 }
 
-fn event_kind(record: &VolumeMove) -> Option<EventKind> {
+fn event_kind(state: &State, record: &VolumeMove) -> Option<EventKind> {
     match record.phase {
         MovePhase::Copying | MovePhase::Done | MovePhase::Recovering => Some(EventKind::Move),
         MovePhase::Standby if record.failure.is_some() => Some(EventKind::Warning),
         MovePhase::Standby => Some(EventKind::Move),
+        MovePhase::Aborted if has_lost_last_copy(state, record) => Some(EventKind::Warning),
         // This is how every standby copy ends that is never promoted.
         MovePhase::Aborted if record.transfer.origin == Origin::Standby => Some(EventKind::Move),
         MovePhase::Aborted => Some(EventKind::Warning),
+        MovePhase::Retiring if has_every_write(state, record) => Some(EventKind::Move),
         // Writes after the copy was taken are gone.
         MovePhase::Retiring if record.transfer.origin != Origin::Source => Some(EventKind::Warning),
         MovePhase::Stopping | MovePhase::Finalizing | MovePhase::Activating | MovePhase::Retiring => None,
     }
 }
 
+/// Returns whether the node of a standby copy was removed while the original is not intact either.
+fn has_lost_last_copy(state: &State, record: &VolumeMove) -> bool {
+    state.node(record.transfer.target).is_none() && Original::of_move(state, record) != Original::Intact
+}
+
+/// Returns whether the move promotes the last copy of a shutdown.
+fn has_every_write(state: &State, record: &VolumeMove) -> bool {
+    record.transfer.origin == Origin::Standby && MissingWrites::of(state, record) == Some(MissingWrites::None)
+}
+
 /// Describes which data has replaced the volumes, with its age if it has one. An adopted current copy has none.
 fn describe_replacement(state: &State, record: &VolumeMove) -> String {
     let transfer = &record.transfer;
     let target = name_or_empty(state, transfer.target);
+    let source = name_or_empty(state, transfer.source);
+    if has_every_write(state, record) {
+        return format!(
+            "{transfer} replaced on node {target} by a standby copy with every write until the shutdown of node {source}"
+        );
+    }
     if let Some(taken_at) = record.taken_at {
         let age = DurationMs::secs(record.phase_since.since(taken_at).0 / 1000);
         let copy = match transfer.origin {
@@ -273,10 +292,11 @@ fn describe_replacement(state: &State, record: &VolumeMove) -> String {
             Origin::Backup => "backup",
             Origin::Source | Origin::Adopted => "copy",
         };
-        return format!("{transfer} replaced on node {target} by a {copy} that is {age} old");
+        return format!(
+            "{transfer} replaced on node {target} by a {copy} that is {age} old: any later writes are lost"
+        );
     }
     let adopted = format!("adopted the copy of {transfer} on node {target}");
-    let source = name_or_empty(state, transfer.source);
     if transfer.is_in_place() || source.is_empty() {
         return adopted;
     }

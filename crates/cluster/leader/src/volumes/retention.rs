@@ -14,7 +14,7 @@
 //! - never if beta has lost its copy, however old and large alpha's is. `gantry doctor` then reports it.
 //!
 //! A standby copy stays while a policy or a move uses it ([`Located::is_in_move`]). After that, it does not wait for the retention period,
-//! as long as its original exists.
+//! as long as its original exists, but only for the first copy on the node that takes its place.
 
 mod diagnosis;
 
@@ -27,6 +27,7 @@ use gantry_model::spec::is_anonymous_volume;
 use gantry_model::volume_copy::{COPY_RETENTION, CopyKind};
 use gantry_model::{NodeId, Timestamp};
 use gantry_reconcile::copies::{self, Located};
+use gantry_reconcile::usable_copies::SpareCopy;
 use gantry_state::State;
 
 pub use diagnosis::{Finding, findings};
@@ -117,7 +118,15 @@ fn is_confirmed(state: &State, located: &Located<'_>) -> bool {
 
 /// Returns whether a leftover is within its retention period, which lets a user undo the move or restore that has replaced it.
 fn is_retained(state: &State, now: Timestamp, leftover: &Located<'_>) -> bool {
-    now.since(leftover.copy.at) < COPY_RETENTION && !is_standby_with_original(state, leftover)
+    now.since(leftover.copy.at) < COPY_RETENTION
+        && (awaits_successor(state, leftover) || !is_standby_with_original(state, leftover))
+}
+
+/// Returns whether the leftover is a standby copy whose successor is not complete. The volume would have no standby copy without it.
+fn awaits_successor(state: &State, leftover: &Located<'_>) -> bool {
+    SpareCopy::from_listing(state, *leftover)
+        .and_then(|spare| spare.protects(state))
+        .is_some_and(|successor| state.standby_taken_at(successor).is_none())
 }
 
 /// Returns whether the leftover is a standby copy, and the copy that it was taken from still exists. A later step would not do: a standby

@@ -6,6 +6,7 @@ use gantry_model::object::{Availability, ImageRecord, Machine, Node, NodeStatus,
 use gantry_model::spec::LocalKind;
 use gantry_model::system_ports::host_of;
 use gantry_model::{NodeId, Timestamp};
+use gantry_reconcile::usable_copies::describe_any_data;
 use gantry_reconcile::{is_node_directory, keeps_writable_layers};
 use gantry_scheduler::nodes_needed;
 use gantry_state::State;
@@ -38,24 +39,13 @@ pub(super) fn find(state: &State, servers: &[String], machine: &Machine, node: &
     if let Some(path) = &machine.written_path {
         return Some(format!("it has had a writable bind mount of {path}"));
     }
-    local_data(state, node)
+    describe_any_data(state, node)
+        .or_else(|| stopped_files(state, node))
         .or_else(|| last_image(state, node))
         .or_else(|| is_last_ingress(state, node).then(|| "it is the last node that runs the ingress".to_string()))
 }
 
-fn local_data(state: &State, node: &Node) -> Option<String> {
-    let mut records = state
-        .volumes("")
-        .filter(|record| record.node == node.id && !is_node_directory(record.kind, &record.name));
-    if let Some(record) = records.find(|record| record.lost.is_none() && record.kind != LocalKind::Memory) {
-        return Some(format!("it has {}", record.describe()));
-    }
-    if let Some(copy) = node.facts.copies.values().next() {
-        return Some(format!("it has the {} {}", copy.kind, copy.volume));
-    }
-    if !node.facts.volume_moves.is_empty() || state.volume_moves().any(|record| record.transfer.target == node.id) {
-        return Some("a volume move or a standby copy uses it".to_string());
-    }
+fn stopped_files(state: &State, node: &Node) -> Option<String> {
     let stopped = state.replicas_on(node.id).find(|replica| keeps_files(state, replica))?;
     Some(format!("it has the files of the stopped {}", stopped.object()))
 }

@@ -7,7 +7,8 @@
 //! 1. Alpha's data disk is not mounted: a *fault*, which blocks replicas.
 //! 2. After a recovery, alpha and beta have diverged copies: a *dispute*, which blocks replicas.
 //! 3. Alpha was removed, and a service still mounts the volume: it is *lost*, and the next replica starts empty.
-//! 4. Beta has another volume of that name: a *duplicate*, which no replica uses.
+//! 4. Alpha is down, and beta has a standby copy that has not been promoted: a *last copy*.
+//! 5. Beta has another volume of that name: a *duplicate*, which no replica uses.
 //!
 //! It has none while it is moving, since a move passes through such states.
 
@@ -18,6 +19,7 @@ use gantry_model::spec::LocalKind;
 use gantry_model::volume_copy::CopyKind;
 use gantry_model::{Hint, NodeId, Remedy, hint};
 use gantry_reconcile::copies::{self, Located};
+use gantry_reconcile::usable_copies::{MissingWrites, Original, SpareCopy};
 use gantry_state::State;
 
 use super::{Successors, is_replaced_in_csi_volume};
@@ -36,7 +38,7 @@ pub struct Finding {
     pub is_blocking: bool,
 }
 
-/// Returns the disputed, missing, outdated, lost, separated, duplicate and unowned volumes, and the refused nodes that may have others.
+/// Returns the disputed, missing, outdated, lost, unreachable, separated, duplicate and unowned volumes, and the refused nodes that may have others.
 #[must_use]
 pub fn findings(state: &State) -> Vec<Finding> {
     let successors = Successors::new(state);
@@ -91,7 +93,48 @@ fn check_record(state: &State, successors: &Successors<'_>, record: &VolumeRecor
             is_blocking: false,
         });
     }
-    check_duplicates(state, successors, record)
+    check_last_standby(state, record).or_else(|| check_duplicates(state, successors, record))
+}
+
+/// Reports a volume whose node is down and whose standby copy is not being promoted, with what a promotion would lose.
+fn check_last_standby(state: &State, record: &VolumeRecord) -> Option<Finding> {
+    if Original::of(state, record) != Original::Unreachable {
+        return None;
+    }
+    let spares = SpareCopy::of(state, record);
+    let spare = spares.iter().find(|spare| spare.kind == CopyKind::Standby)?;
+    let source = state.node_name(record.node);
+    let mut reason = format!(
+        "its node {source} is down; it has a standby copy on node {}",
+        spare.node.name
+    );
+    let standby = state.standby_of(&record.key);
+    let is_automatic = state
+        .standby_policy(record)
+        .is_some_and(|policy| policy.promote_max_age.is_some());
+    // With another policy, the failure is only that the source does not respond.
+    if is_automatic && let Some(failure) = standby.and_then(|standby| standby.failure.as_ref()) {
+        reason = format!("{reason}: {failure}");
+    }
+    let loss = match standby.and_then(|standby| MissingWrites::of(state, standby)) {
+        Some(MissingWrites::None) => "which has every write",
+        Some(MissingWrites::UntilFailure(_) | MissingWrites::UntilPlannedStop(_)) | None => {
+            "and loses any later writes"
+        }
+    };
+    let promote = Remedy::PromoteVolume {
+        volume: copies::argument(record),
+        force: true,
+    };
+    Some(Finding {
+        object: object_of(record),
+        reason,
+        remedy: hint!(
+            "start node {source} again; if it is off for good, {} continues from the copy, {loss}",
+            promote
+        ),
+        is_blocking: false,
+    })
 }
 
 /// Returns whether a move has no outcome yet, or its source is about to retire its copy. A source that is down may never do that.

@@ -11,7 +11,7 @@ use gantry_state::{Key, Op};
 use super::world::{NODES, World};
 use crate::name;
 
-const DATA: &str = "shop_data";
+pub(super) const DATA: &str = "shop_data";
 
 fn policy(backup: Option<BackupPolicy>, standby: Option<StandbyPolicy>) -> VolumePolicy {
     VolumePolicy {
@@ -23,7 +23,7 @@ fn policy(backup: Option<BackupPolicy>, standby: Option<StandbyPolicy>) -> Volum
     }
 }
 
-fn with_standby(seed: u64, promote_max_age: Option<DurationMs>) -> World {
+pub(super) fn with_standby(seed: u64, promote_max_age: Option<DurationMs>) -> World {
     let standby = StandbyPolicy {
         every: DurationMs::secs(5),
         promote_max_age,
@@ -49,20 +49,20 @@ fn with_backups() -> World {
     world
 }
 
-fn has_copy(world: &World) -> bool {
+pub(super) fn has_copy(world: &World) -> bool {
     let standby = world.state().standby_of(DATA);
     standby.is_some_and(|standby| world.state().standby_taken_at(standby).is_some())
 }
 
 /// Disconnects the volumes' node until it is declared down, and returns it.
-fn lose_home(world: &mut World) -> usize {
+pub(super) fn lose_home(world: &mut World) -> usize {
     let home = world.home();
     world.disconnect(home);
     world.run_until(|world| !world.state().is_ready(world.machines[home].id));
     home
 }
 
-fn promote(world: &mut World, is_forced: bool) -> Result<(), ApiError> {
+pub(super) fn promote(world: &mut World, is_forced: bool) -> Result<(), ApiError> {
     let (_, decision) = volume_moves::promote(world.state(), world.now, MoveId(4), DATA, is_forced)?;
     world.commit(&decision.transaction);
     Ok(())
@@ -79,7 +79,7 @@ fn restore(world: &mut World, is_forced: bool) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn writes_elsewhere(home: usize) -> impl Fn(&World) -> bool {
+pub(super) fn writes_elsewhere(home: usize) -> impl Fn(&World) -> bool {
     move |world| world.home() != home && world.machines[world.home()].is_writing()
 }
 

@@ -1,8 +1,10 @@
 //! A model of a node: its disk, its replicas, and its side of moves as [`next_action`] prescribes it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_model::object::NodeCondition;
 use gantry_model::phase::{Desired, Phase};
+use gantry_model::volume_copy::VolumeCopy;
 use gantry_model::volume_move::{
     CopyState, MoveAction, MoveAssignment, MovePhase, MoveReport, Origin, Transfer, next_action,
 };
@@ -13,6 +15,9 @@ pub type Volumes = BTreeMap<String, Vec<u32>>;
 
 pub struct Machine {
     pub id: NodeId,
+    pub conditions: BTreeSet<NodeCondition>,
+    /// The copies that it lists. No action changes them.
+    pub copies: BTreeMap<String, VolumeCopy>,
     pub volumes: Volumes,
     pub staged: BTreeMap<MoveId, Volumes>,
     /// The reports that survive a crash.
@@ -28,6 +33,8 @@ impl Machine {
     pub fn new(id: NodeId) -> Self {
         Self {
             id,
+            conditions: BTreeSet::new(),
+            copies: BTreeMap::new(),
             volumes: Volumes::new(),
             staged: BTreeMap::new(),
             durable: BTreeMap::new(),
@@ -76,6 +83,7 @@ impl Machine {
         let mut report = MoveReport::new(transfer.clone(), CopyState::Synced);
         report.taken_at = Some(now);
         self.durable.insert(transfer.id, report.clone());
+        report.set_follows_source(true);
         self.reports.insert(transfer.id, report);
     }
 

@@ -2,6 +2,7 @@
 
 mod failover;
 mod machine;
+mod maintenance;
 mod world;
 
 use std::collections::BTreeSet;

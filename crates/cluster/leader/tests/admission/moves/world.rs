@@ -285,6 +285,8 @@ impl World {
                     .map(|name| (name.clone(), Timestamp(1)))
                     .collect(),
                 volume_moves: machine.reports.values().cloned().collect(),
+                conditions: machine.conditions.clone(),
+                copies: machine.copies.clone(),
                 fences: true,
                 ..NodeFacts::default()
             },

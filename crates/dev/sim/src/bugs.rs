@@ -55,11 +55,15 @@ pub enum InjectedBug {
     NoRetention,
     /// For [`crate::data`]: `volume prune` purges old copies.
     PruneOldCopies,
+    /// For [`crate::data`]: a node that stops cleanly does not announce that, and makes no last standby copy.
+    UnannouncedStop,
+    /// For [`crate::data`]: `node rm` considers only the volumes that are bound to the node.
+    RemoveLastCopy,
 }
 
 impl InjectedBug {
     /// All bugs with their command-line names.
-    pub const ALL: [(&'static str, Self); 23] = [
+    pub const ALL: [(&'static str, Self); 25] = [
         ("ack-early", Self::AckEarly),
         ("skip-drain", Self::SkipDrain),
         ("overbook", Self::Overbook),
@@ -83,6 +87,8 @@ impl InjectedBug {
         ("no-lineage", Self::NoLineage),
         ("no-retention", Self::NoRetention),
         ("prune-old-copies", Self::PruneOldCopies),
+        ("unannounced-stop", Self::UnannouncedStop),
+        ("remove-last-copy", Self::RemoveLastCopy),
     ];
 
     /// Looks up a bug by name.
@@ -145,7 +151,9 @@ pub(crate) fn corrupt(bug: Option<InjectedBug>, write: &mut Transaction, state: 
             | InjectedBug::DiscardStandby
             | InjectedBug::NoLineage
             | InjectedBug::NoRetention
-            | InjectedBug::PruneOldCopies,
+            | InjectedBug::PruneOldCopies
+            | InjectedBug::UnannouncedStop
+            | InjectedBug::RemoveLastCopy,
         )
         | None => {}
     }

@@ -22,6 +22,8 @@ fn injected_bugs_are_detected() {
         (InjectedBug::NoLineage, "older-data", 2),
         (InjectedBug::NoRetention, "last-copy", 2),
         (InjectedBug::PruneOldCopies, "last-copy", 3),
+        (InjectedBug::UnannouncedStop, "planned-stop", 2),
+        (InjectedBug::RemoveLastCopy, "node-removal", 2),
     ];
     for (bug, invariant, first) in expected {
         let violates = |seed| {

@@ -135,6 +135,35 @@ impl Agent {
             || (action == MoveAction::Copy && phase.is_some_and(MovePhase::is_cancellable) && is_offered)
     }
 
+    /// Returns the standby copies of this node's volumes, including those whose promotion can still fail.
+    pub(super) fn outgoing_standbys(&self, node: NodeId) -> Vec<Transfer> {
+        let assigned = self.assigned.iter().flatten();
+        assigned
+            .filter(|assignment| assignment.phase == MovePhase::Standby || assignment.phase.is_cancellable())
+            .map(|assignment| assignment.transfer.clone())
+            .filter(|transfer| transfer.origin == Origin::Standby && transfer.source == node)
+            .collect()
+    }
+
+    pub(super) fn report_planned_stop(&mut self, transfer: Transfer, last_copy: Option<Timestamp>) {
+        self.reports
+            .insert(transfer.id, MoveReport::planned_stop(transfer, last_copy));
+    }
+
+    /// Learns that the source of a standby copy stops. Returns the phase of that move, unless it is not assigned.
+    pub(super) fn receive_announcement(&mut self, id: MoveId) -> Option<MovePhase> {
+        let phase = self.assignment(id)?.phase;
+        if let Some(report) = self.reports.get_mut(&id) {
+            report.set_follows_source(false);
+        }
+        Some(phase)
+    }
+
+    /// Returns the time of the standby copy, if it is later than every announced stop of its source.
+    pub(super) fn followed_copy(&self, id: MoveId) -> Option<Timestamp> {
+        self.reports.get(&id).filter(|report| report.follows_source())?.taken_at
+    }
+
     /// Performs an action and reports its result.
     pub(super) fn perform(
         &mut self,
@@ -244,6 +273,7 @@ impl Agent {
         }
         let complete = &disk.moves[&transfer.id].complete;
         let is_lost = (around.served.as_ref()).map(|served| lacks_data_of(served, complete, transfer));
+        let mut is_updated = false;
         let reason = match around.served {
             None => Some("the source did not respond"),
             Some(_) if is_lost == Some(true) => Some("the source has lost a volume"),
@@ -253,6 +283,7 @@ impl Agent {
                     disk.publish(transfer, served, around.env.now());
                     self.copies = disk.list();
                 }
+                is_updated = true;
                 check_names(transfer, disk)
                     .err()
                     .map(|_| "the target already has a volume")
@@ -264,6 +295,9 @@ impl Agent {
             report.state = report.taken_at.map_or(CopyState::Copying, |_| CopyState::Synced);
             report.error = reason.map(String::from);
             report.is_original_lost = is_lost.unwrap_or(report.is_original_lost);
+            if is_updated {
+                report.set_follows_source(true);
+            }
         });
         Err(Halt::Waiting)
     }

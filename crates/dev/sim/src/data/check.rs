@@ -146,6 +146,9 @@ impl World {
 
     /// A promotion, a restore or a requested adoption gives up the other writes to its volume.
     fn note_choice(&mut self, transfer: &Transfer, directory: &Directory) {
+        if transfer.origin == Origin::Standby {
+            self.check_automatic_promotion(transfer, directory);
+        }
         if matches!(transfer.origin, Origin::Standby | Origin::Backup) || self.chosen.contains(&transfer.id) {
             let others = &self.oracle.of(&directory.copy.volume) - &directory.contents;
             self.oracle.give_up(others, Waiver::Released);

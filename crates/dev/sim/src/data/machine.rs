@@ -87,6 +87,8 @@ pub(super) struct Machine {
     pub(super) renewed_at: Timestamp,
     pub(super) has_disk_pressure: bool,
     pub(super) fails_next_action: bool,
+    /// Whether its agent has stopped cleanly, and has not started again.
+    pub(super) is_stopped_on_purpose: bool,
     /// The recovery in the saved assignments.
     recovery: Option<Timestamp>,
 }
@@ -159,6 +161,7 @@ impl Machine {
             renewed_at: Timestamp(0),
             has_disk_pressure: false,
             fails_next_action: false,
+            is_stopped_on_purpose: false,
             recovery: None,
         }
     }
@@ -166,6 +169,7 @@ impl Machine {
     pub(super) fn switch_on(&mut self) {
         if self.power != Power::Destroyed && self.agent.is_none() {
             self.power = Power::On;
+            self.is_stopped_on_purpose = false;
             self.agent = Some(Agent::start(&self.disk));
         }
     }

@@ -7,6 +7,8 @@
 //! |---|---|
 //! | `last-copy` | The last copy of a write is purged only if an operator has given it up, and after its retention period or under disk pressure |
 //! | `older-data` | No replica starts without a write, unless a command has chosen that |
+//! | `planned-stop` | No automatic promotion loses a write after a clean reboot, or a clean stop of an agent |
+//! | `node-removal` | `node rm` without `--abandon-volumes` takes no write that no node that is up has |
 //! | `convergence` | After the faults and the printed remedies, the project runs and the cluster writes nothing |
 //! | `needless-dispute` | No operator is needed if no copy was deleted, lost or out of reach |
 //!
@@ -17,6 +19,7 @@ mod agent;
 mod check;
 mod disk;
 mod machine;
+mod maintenance;
 mod operator;
 mod oracle;
 pub(crate) mod project;
@@ -24,7 +27,7 @@ mod recovery;
 mod script;
 mod world;
 
-pub use script::{Command, Layout, Place, Script, Standby, Step};
+pub use script::{Audience, Command, Layout, Place, Script, Standby, Step};
 
 use crate::rng::Rng;
 use crate::{InjectedBug, Violation};

@@ -11,12 +11,14 @@ use gantry_model::container::Volume;
 use gantry_model::object::{Availability, VolumeRecord};
 use gantry_model::spec::{LocalKind, anonymous_service_prefix, anonymous_volume};
 use gantry_model::volume_copy::CopyKind;
+use gantry_model::volume_move::MovePhase;
 use gantry_model::{ApiError, DurationMs, MoveId, Timestamp};
 use gantry_reconcile::copies;
 use gantry_state::Op;
 
 use super::disk::{Directories, Directory};
 use super::machine::{ANONYMOUS_TARGET, Power};
+use super::maintenance::Stop;
 use super::oracle::{Contents, Waiver};
 use super::project::{manifest, namespace};
 use super::script::{Command, NODES, Place};
@@ -58,6 +60,7 @@ impl World {
             Command::Adopt => self.adopt_any()?,
             Command::AdoptEmpty => self.any_record().and_then(|record| self.adopt_empty(&record))?,
             Command::RemoveNode(place) => self.remove_node(self.find(place))?,
+            Command::TryRemoveNode(place) => self.remove_node_if_accepted(self.find(place))?,
             Command::Backup => self.backups.push((self.state.clone(), self.oracle.waived())),
             Command::Restore => self.restore(|_| {})?,
             Command::RestoreAndApply => self.restore(|world| _ = world.apply())?,
@@ -67,6 +70,8 @@ impl World {
             Command::StopAgent(place) => self.machine(place).stop_agent(),
             Command::CrashAgent(place) => self.machine(place).disk.crash_after = Some(self.rng.below(5)),
             Command::FailAction(place) => self.machine(place).fails_next_action = true,
+            Command::TerminateAgent(place, audience) => self.stop_cleanly(self.find(place), Stop::Agent, audience)?,
+            Command::ShutDown(place, audience) => self.stop_cleanly(self.find(place), Stop::Machine, audience)?,
             Command::PowerOff(place) => self.switch_off(self.find(place)),
             Command::PowerOn(node) => self.machines[node].switch_on(),
             Command::Destroy(place) => self.destroy(self.find(place))?,
@@ -82,6 +87,11 @@ impl World {
     fn find(&self, place: Place) -> usize {
         match place {
             Place::Node(node) => node,
+            Place::Standby => self
+                .state
+                .volume_moves()
+                .find(|record| record.phase == MovePhase::Standby)
+                .map_or(0, |record| Self::index(record.transfer.target)),
             Place::Home => self
                 .state
                 .volumes("")
@@ -217,6 +227,10 @@ impl World {
         let id = MoveId(self.env.random_u64());
         self.chosen.insert(id);
         let started = volume_moves::promote(&self.state, self.env.now(), id, &record.key, self.is_off(record));
+        if started.is_ok() {
+            // The operator has accepted the loss.
+            self.machines[Self::index(record.node)].is_stopped_on_purpose = false;
+        }
         self.submit(started.map(|(_, decision)| decision))
     }
 
@@ -349,7 +363,7 @@ impl World {
     }
 
     /// A failover cannot supersede a fork that its source has not reported, so a later recovery may rightly ask an operator.
-    fn switch_off(&mut self, node: usize) {
+    pub(super) fn switch_off(&mut self, node: usize) {
         let machine = &mut self.machines[node];
         let reported = self.state.node(machine.id).map(|known| &known.facts.copies);
         self.may_dispute |= self.state.recovery().is_some() && reported != Some(&machine.disk.list());
@@ -366,6 +380,7 @@ impl World {
         machine.roll_back(snapshot);
         let mut lost = &before - &machine.writes();
         self.oracle.rolled_back.extend(&lost);
+        self.has_rolled_back = true;
         // No record has the lineage of an unverified copy.
         if copies::unverified(&self.state).any(|located| Self::index(located.node.id) == node) {
             self.waive_unrecorded_rollback(node);

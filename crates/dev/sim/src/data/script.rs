@@ -49,8 +49,20 @@ pub struct Step {
 pub enum Place {
     /// The one that the volumes are bound to.
     Home,
+    /// The one that has their standby copy, or else the first.
+    Standby,
     /// The one with this index.
     Node(usize),
+}
+
+/// Who receives the announcement of a clean stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Audience {
+    /// The leader and the other agents.
+    All,
+    /// Only the other agents, as while there is no leader.
+    Agents,
 }
 
 /// The standby policy in the manifest.
@@ -105,6 +117,8 @@ pub enum Command {
     AdoptEmpty,
     /// `node rm --abandon-volumes`, of a node that is down. Its machine never returns.
     RemoveNode(Place),
+    /// The same without `--abandon-volumes`, which may be refused.
+    TryRemoveNode(Place),
     /// `cluster backup`.
     Backup,
     /// `cluster restore` of any earlier backup, and `cluster resume`.
@@ -123,6 +137,10 @@ pub enum Command {
     CrashAgent(Place),
     /// The next action of an agent fails.
     FailAction(Place),
+    /// An agent is stopped cleanly until its machine is switched on. Its containers keep running.
+    TerminateAgent(Place, Audience),
+    /// A machine shuts down cleanly.
+    ShutDown(Place, Audience),
     /// A machine loses power.
     PowerOff(Place),
     /// A machine and its agent start.
@@ -139,6 +157,8 @@ pub enum Command {
 const EPISODES: u64 = 26;
 /// One in this many scripts rolls back a disk.
 const ROLLBACK_EVERY: u64 = 4;
+/// Maximum number of the episodes of [`maintenance`] in a script.
+const MAINTENANCES_MAX: u64 = 3;
 
 impl Script {
     /// Generates a script. Each uses about half of the kinds of episodes, so that rare combinations are not crowded out.
@@ -164,6 +184,12 @@ impl Script {
         if seed.is_multiple_of(ROLLBACK_EVERY) {
             add_rollback(&mut steps, prelude, rng);
         }
+        // Half of the scripts.
+        if seed % 4 >= 2 {
+            for _ in 0..=rng.below(MAINTENANCES_MAX) {
+                add_maintenance(&mut steps, prelude, rng);
+            }
+        }
         Self { layout, steps }
     }
 }
@@ -182,6 +208,45 @@ fn add_rollback(steps: &mut Vec<Step>, first: usize, rng: &mut Rng) {
         };
         steps.insert(index, step);
     }
+}
+
+/// Inserts planned work on a cluster with a standby copy, at any point after the first steps.
+fn add_maintenance(steps: &mut Vec<Step>, first: usize, rng: &mut Rng) {
+    let index = rng.between(first as u64, steps.len() as u64) as usize;
+    let mut added = Vec::new();
+    for command in maintenance(rng) {
+        added.push(Step {
+            command,
+            rounds: rng.one_in(4).then(|| rng.below(14)),
+            seed: rng.below(1 << 32),
+        });
+    }
+    steps.splice(index..index, added);
+}
+
+/// Returns a clean reboot, a restart of an agent or the removal of the standby's node, with what may coincide with it.
+fn maintenance(rng: &mut Rng) -> Vec<Command> {
+    use Command::*;
+    let audience = if rng.one_in(3) { Audience::Agents } else { Audience::All };
+    let shut_down = ShutDown(Place::Home, audience);
+    let work = match rng.below(7) {
+        0 | 1 => vec![shut_down],
+        2 => vec![shut_down, CrashLeader],
+        3 => vec![ShutDown(Place::Standby, audience), shut_down],
+        4 => vec![TerminateAgent(Place::Home, audience)],
+        5 => vec![PowerOff(Place::Home), Drain(Place::Standby), Activate],
+        _ => vec![
+            ShutDown(Place::Standby, audience),
+            PowerOff(Place::Home),
+            TryRemoveNode(Place::Standby),
+        ],
+    };
+    let mut commands = vec![Apply(Standby::Automatic)];
+    commands.extend(work);
+    // In any order, so that the standby node may be the first to return.
+    let first = rng.below(NODES as u64) as usize;
+    commands.extend((0..NODES).map(|offset| PowerOn((first + offset) % NODES)));
+    commands
 }
 
 fn standby(rng: &mut Rng) -> Standby {

@@ -51,6 +51,8 @@ pub(super) struct World {
     pub(super) deleted: BTreeMap<ServiceId, Waiver>,
     /// Whether copies may have diverged or gone, so that a recovery may need an operator.
     pub(super) may_dispute: bool,
+    /// Whether a disk has ever returned to a snapshot.
+    pub(super) has_rolled_back: bool,
     pub(super) violation: Option<Violation>,
     pub(super) bug: Option<InjectedBug>,
     pub(super) is_verbose: bool,
@@ -61,7 +63,7 @@ pub(super) struct World {
     controller: Controller,
     term: u64,
     elected_at: Timestamp,
-    proposal: Option<Transaction>,
+    pub(super) proposal: Option<Transaction>,
 }
 
 impl World {
@@ -80,6 +82,7 @@ impl World {
             chosen: BTreeSet::new(),
             deleted: BTreeMap::new(),
             may_dispute: false,
+            has_rolled_back: false,
             violation: None,
             bug,
             is_verbose,
@@ -213,7 +216,7 @@ impl World {
         }
     }
 
-    fn facts(&self, node: usize) -> Option<NodeFacts> {
+    pub(super) fn facts(&self, node: usize) -> Option<NodeFacts> {
         let machine = &self.machines[node];
         let mut facts = machine.agent.as_ref()?.facts();
         facts.instance = machine.boot.to_string();
@@ -239,7 +242,7 @@ impl World {
         self.renew_lease(node);
     }
 
-    fn register(&mut self, node: usize, facts: NodeFacts) {
+    pub(super) fn register(&mut self, node: usize, facts: NodeFacts) {
         let info = NodeInfo {
             id: self.machines[node].id,
             name: format!("n{node}"),
@@ -361,7 +364,7 @@ impl World {
 
     /// A source raises its checkpoints whenever it freezes for a standby copy. Here that happens only if the copy would get other writes,
     /// so that the cluster can come to rest.
-    fn raise_checkpoints(&mut self, target: usize, transfer: &Transfer) {
+    pub(super) fn raise_checkpoints(&mut self, target: usize, transfer: &Transfer) {
         let Some(served) = self.served(transfer, MoveAction::Replicate) else {
             return;
         };
@@ -382,7 +385,7 @@ impl World {
     }
 
     /// Returns the volumes that the source of a transfer serves for an action.
-    fn served(&self, transfer: &Transfer, action: MoveAction) -> Option<Directories> {
+    pub(super) fn served(&self, transfer: &Transfer, action: MoveAction) -> Option<Directories> {
         let source = &self.machines[Self::index(transfer.source)];
         let own = source.disk.copies.iter().filter(|(name, _)| transfer.includes(name));
         let is_served = source.agent.as_ref()?.serves(transfer.id, action);

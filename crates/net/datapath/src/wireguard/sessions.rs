@@ -30,6 +30,8 @@ const IDLE_REKEY_AFTER: Duration = Duration::from_secs(150);
 /// `boringtun` uses this many bits of the 32-bit receiver index as a session counter. The remaining bits are the peer's
 /// number.
 const SESSION_BITS: u32 = 8;
+/// Maximum number of unknown addresses that get handshake initiations between two ticks. It bounds what forged datagrams can reflect.
+const INVITED_MAX: usize = 16;
 
 /// The destinations of processed packets.
 pub(super) trait PacketSink {
@@ -48,6 +50,8 @@ pub(super) struct Sessions {
     by_key: BTreeMap<TunnelKey, u32>,
     /// Keyed by the first address of each subnet. Subnets do not overlap.
     by_address: BTreeMap<Ipv4Addr, u32>,
+    /// The unknown addresses that have got handshake initiations since the last tick.
+    invited: BTreeSet<SocketAddr>,
     scratch: Vec<u8>,
 }
 
@@ -55,6 +59,18 @@ struct Session {
     peer: Peer,
     tunnel: Tunn,
     has_handshake: bool,
+    /// The latest handshake initiation, until the first handshake has completed.
+    initiation: Option<Vec<u8>>,
+}
+
+impl Session {
+    /// Sends a datagram that a timer has caused. Before the first handshake, that is an initiation.
+    fn transmit_due(&mut self, datagram: &[u8], sink: &impl PacketSink) {
+        if !self.has_handshake {
+            self.initiation = Some(datagram.to_vec());
+        }
+        sink.transmit(datagram, self.peer.endpoint);
+    }
 }
 
 impl Sessions {
@@ -68,6 +84,7 @@ impl Sessions {
             by_number: BTreeMap::new(),
             by_key: BTreeMap::new(),
             by_address: BTreeMap::new(),
+            invited: BTreeSet::new(),
             scratch: vec![0; PACKET_BYTES_MAX + OVERHEAD_BYTES],
         }
     }
@@ -92,6 +109,7 @@ impl Sessions {
                     None,
                 ),
                 has_handshake: false,
+                initiation: None,
             });
             session.peer = peer;
             self.by_key.insert(key, number);
@@ -136,6 +154,9 @@ impl Sessions {
             Err(_) => return,
         };
         let Some(session) = self.sender(&packet).and_then(|number| self.by_number.get_mut(&number)) else {
+            if matches!(packet, Packet::PacketData(_)) {
+                self.invite(from, sink);
+            }
             return;
         };
         match session.tunnel.decapsulate(Some(from.ip()), datagram, &mut self.scratch) {
@@ -151,8 +172,22 @@ impl Sessions {
         }
         if session.tunnel.time_since_last_handshake().is_some() {
             session.has_handshake = true;
+            session.initiation = None;
             while let TunnResult::WriteToNetwork(queued) = session.tunnel.decapsulate(None, &[], &mut self.scratch) {
                 sink.transmit(queued, session.peer.endpoint);
+            }
+        }
+    }
+
+    /// Repeats the unanswered initiations to an address that sends data of an unknown session. It may be a peer behind NAT, whose
+    /// address only the previous daemon knew, and which would start a handshake only after 15 seconds of silence.
+    fn invite(&mut self, address: SocketAddr, sink: &impl PacketSink) {
+        if self.invited.len() >= INVITED_MAX || !self.invited.insert(address) {
+            return;
+        }
+        for session in self.by_number.values() {
+            if let Some(initiation) = &session.initiation {
+                sink.transmit(initiation, address);
             }
         }
     }
@@ -173,17 +208,17 @@ impl Sessions {
     /// Sends the handshakes and keepalives that are due. Handshakes are retried forever.
     pub(super) fn tick(&mut self, sink: &impl PacketSink) {
         self.limiter.reset_count();
-        for Session { peer, tunnel, .. } in self.by_number.values_mut() {
-            if let TunnResult::WriteToNetwork(due) = tunnel.update_timers(&mut self.scratch) {
-                sink.transmit(due, peer.endpoint);
+        self.invited.clear();
+        for session in self.by_number.values_mut() {
+            if let TunnResult::WriteToNetwork(due) = session.tunnel.update_timers(&mut self.scratch) {
+                session.transmit_due(due, sink);
             }
-            if tunnel
-                .time_since_last_handshake()
-                .is_none_or(|age| age > IDLE_REKEY_AFTER)
+            let age = session.tunnel.time_since_last_handshake();
+            if age.is_none_or(|age| age > IDLE_REKEY_AFTER)
                 && let TunnResult::WriteToNetwork(initiation) =
-                    tunnel.format_handshake_initiation(&mut self.scratch, false)
+                    session.tunnel.format_handshake_initiation(&mut self.scratch, false)
             {
-                sink.transmit(initiation, peer.endpoint);
+                session.transmit_due(initiation, sink);
             }
         }
     }
@@ -260,6 +295,34 @@ mod tests {
         nodes[1].set_peers(&BTreeSet::new(), &wire);
         nodes[0].send(&packet(0, 1), &wire);
         assert!(settle(&mut nodes, &wire).is_empty(), "the peer was removed");
+    }
+
+    #[test]
+    fn a_new_daemon_finds_a_peer_behind_nat_by_its_next_packet() {
+        let wire = Wire::default();
+        let mut nodes = pair(&wire);
+        settle(&mut nodes, &wire);
+        let unreachable = Peer {
+            endpoint: peer(9).endpoint,
+            ..peer(1)
+        };
+        nodes[0] = Sessions::new([0; 32]);
+        nodes[0].set_peers(&BTreeSet::from([unreachable]), &wire);
+        wire.in_flight.take();
+        nodes[1].send(&packet(1, 0), &wire);
+        let (stale, _) = wire.in_flight.borrow()[0].clone();
+        for port in 1..100 {
+            nodes[0].receive(&stale, SocketAddr::from(([192, 0, 2, 8], port)), &wire);
+        }
+        assert_eq!(wire.in_flight.take().len(), 1 + INVITED_MAX);
+
+        nodes[0].tick(&wire);
+        for expected in [vec![], vec![packet(1, 0)]] {
+            nodes[1].send(&packet(1, 0), &wire);
+            assert_eq!(settle(&mut nodes, &wire), expected);
+        }
+        nodes[0].send(&packet(0, 1), &wire);
+        assert_eq!(settle(&mut nodes, &wire), [packet(0, 1)]);
     }
 
     #[test]

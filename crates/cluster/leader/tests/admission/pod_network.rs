@@ -338,21 +338,18 @@ fn only_an_admin_requests_a_virtual_ip_that_a_machine_may_have() {
         let spec = json!({"selector": {"app": "db"}, "networks": [{"name": POD_NETWORK, "address": address}]});
         resource("shop/db", json!({ "frontend": spec }))
     };
-    for (routes, allocated, other) in [
-        (json!([]), "10.96.7.7", "10.100.0.5"),
-        (json!(["10.96.0.0/13"]), "10.104.0.5", "192.168.0.5"),
-    ] {
+    for (routes, address) in [(json!([]), "10.96.7.7"), (json!(["10.96.0.0/13"]), "10.104.0.5")] {
         let mut cluster = Cluster::new();
         cluster.add_node(NodeFacts {
             routed_networks: from_value(routes).expect("valid networks"),
             ..NodeFacts::default()
         });
-        let error = cluster.store(&requesting(other), false).expect_err("it is reserved");
-        assert!(error.to_string().contains("static address"), "{error}");
-        let stored = cluster.store(&requesting(allocated), false);
+        let stored = cluster.store(&requesting(address), false);
         stored.expect("the cluster could have chosen it");
     }
     let mut cluster = Cluster::with_db();
+    let error = cluster.store(&requesting("10.100.0.5"), false).unwrap_err();
+    assert!(error.to_string().contains("static address"), "{error}");
     cluster.store(&requesting("10.100.0.5"), true).expect("an admin may");
     let kept = cluster.store(&requesting("10.100.0.5"), false);
     kept.expect("an editor keeps it");

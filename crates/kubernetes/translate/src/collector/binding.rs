@@ -9,6 +9,7 @@ use gantry_model::claim_volumes::resource_of;
 use gantry_model::object::VolumeRecord;
 use gantry_model::resource::Resource;
 use gantry_state::{Change, Key, Object, State, Table};
+use serde_json::Value;
 
 use super::batch::Batch;
 use super::changes::{self, CLAIMS, CLASSES, DRIVERS, VOLUMES};
@@ -115,13 +116,18 @@ impl ClaimBinding {
         }
         let has_changed = batch.add(|write| storage::sync_claim(write, &volumes, &ObjectKey::of(&claim)));
         if has_changed && claim.text("status.phase") != "Bound" {
-            // In a step of its own, because a namespace that has no room for the event must not hold up the claim.
-            batch.add(|write| match storage::event_of(write, &claim) {
-                Some(event) => verbs::put(write, ResourceType::named(KubeKind::Event), "", None, &event).map(drop),
-                None => Ok(()),
-            });
+            record_event(batch, &claim);
         }
     }
+}
+
+/// Records an event if the steps so far make a claim wait for something else than its version `old` did. This is a step of its own, because
+/// a namespace that has no room for the event must not hold up the claim.
+pub(super) fn record_event(batch: &mut Batch<'_>, old: &Value) {
+    batch.add(|write| match storage::event_of(write, old) {
+        Some(event) => verbs::put(write, ResourceType::named(KubeKind::Event), "", None, &event).map(drop),
+        None => Ok(()),
+    });
 }
 
 /// Returns the claim of a provisioned volume, or the volume of an attachment.

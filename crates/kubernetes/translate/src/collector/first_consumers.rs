@@ -5,15 +5,17 @@
 
 use std::collections::BTreeSet;
 
+use gantry_kube_objects::KubeKind;
 use gantry_model::Name;
 use gantry_model::claim_volumes::{resource_of, volume_of_resource};
 use gantry_model::resource::ResourceKey;
 use gantry_state::{Change, Key, State, Table};
 
 use super::batch::Batch;
+use super::binding::record_event;
 use super::changes::{self, CAPACITIES, CLAIMS, CLASSES, DRIVERS, VOLUMES};
 use super::controller::{Definition, Reconciler};
-use crate::storage;
+use crate::{document, storage};
 
 pub(super) const FIRST_CONSUMERS: Definition = Definition::new::<FirstConsumers>("first-consumers", reads);
 
@@ -78,7 +80,14 @@ impl Reconciler for FirstConsumers {
         batch.examined += volumes.len();
         let offers = |keys: &[ResourceKey]| storage::offers(state, &volumes, keys);
         for (keys, node) in gantry_reconcile::select_nodes(state, batch.write.env.now(), &offers) {
-            batch.add_or_wait(|write| storage::bind_on_node(write, &keys, node));
+            if !batch.add_or_wait(|write| storage::bind_on_node(write, &keys, node)) {
+                continue;
+            }
+            for key in &keys {
+                if let Some(old) = document::read(state, KubeKind::PersistentVolumeClaim, &key.namespace, &key.name) {
+                    record_event(batch, &old);
+                }
+            }
         }
     }
 }

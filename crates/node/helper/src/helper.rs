@@ -29,11 +29,18 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// A helper that runs one job at a time. Dropping it kills the process.
 #[derive(Debug)]
 pub struct Helper {
-    /// `None` if a thread takes the place of the process.
-    channel: Option<UnixStream>,
+    channel: Channel,
     process: Process,
     /// Why the process was stopped.
     failure: Option<ApiError>,
+}
+
+/// Where the jobs of a helper run.
+#[derive(Debug)]
+enum Channel {
+    Process(UnixStream),
+    /// A thread with these settings takes the place of the process.
+    Thread(Setup),
 }
 
 /// Why a call has failed.
@@ -79,14 +86,14 @@ impl Helper {
         message::send(&ours, SETUP, &encode(setup)?, &[])?;
         Ok(Self {
             process: Process::start(kind, cgroup, theirs.into())?,
-            channel: Some(ours),
+            channel: Channel::Process(ours),
             failure: None,
         })
     }
 
-    pub(crate) fn in_thread() -> Self {
+    pub(crate) fn in_thread(setup: &Setup) -> Self {
         Self {
-            channel: None,
+            channel: Channel::Thread(setup.clone()),
             process: Process::default(),
             failure: None,
         }
@@ -117,8 +124,8 @@ impl Helper {
             return Err(CallError::Helper(failure.clone()));
         }
         let outcome = match &self.channel {
-            Some(channel) => exchange(channel, job, call, &mut self.process),
-            None => exchange_with_thread(job, call),
+            Channel::Process(socket) => exchange(socket, job, call, &mut self.process),
+            Channel::Thread(setup) => exchange_with_thread(setup, job, call),
         };
         let failure = match outcome {
             Ok(Outcome::Done(output)) => return Ok(output),
@@ -136,10 +143,10 @@ impl Helper {
     }
 }
 
-fn exchange_with_thread(job: &EncodedJob, call: Call<'_>) -> io::Result<Outcome> {
+fn exchange_with_thread(setup: &Setup, job: &EncodedJob, call: Call<'_>) -> io::Result<Outcome> {
     let (ours, theirs) = UnixStream::pair()?;
     std::thread::scope(|scope| {
-        std::thread::Builder::new().spawn_scoped(scope, || run_in_thread(job.handler, theirs))?;
+        std::thread::Builder::new().spawn_scoped(scope, || run_in_thread(setup, job.handler, theirs))?;
         let outcome = exchange(&ours, job, call, &mut Process::default());
         // This ends the thread.
         drop(ours);
@@ -193,7 +200,7 @@ fn becomes_readable(channel: &UnixStream) -> io::Result<bool> {
 
 impl Drop for Helper {
     fn drop(&mut self) {
-        if self.channel.is_none() {
+        if matches!(self.channel, Channel::Thread(_)) {
             return;
         }
         // The exit of a process and the removal of its cgroup take milliseconds, for which no caller needs to wait.

@@ -87,7 +87,7 @@ impl Helpers {
     /// Fails if the cgroup or the process cannot be created.
     pub fn start(&self, kind: Kind, setup: &Setup) -> Result<Helper, CallError> {
         if !gantry_worker::is_enabled() {
-            return Ok(Helper::in_thread());
+            return Ok(Helper::in_thread(setup));
         }
         let not_started = |error: &dyn fmt::Display| CallError::Helper(failed(format!("failed to start: {error}")));
         let cgroup = self.enter_cgroup().map_err(|error| not_started(&error))?;

@@ -9,7 +9,9 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 
 use gantry_model::ApiError;
+use gantry_sys::capability::keep_across_setuid;
 use gantry_worker::frame;
+use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 
 use crate::job::{AgentLink, Handler, Session};
 use crate::message::{
@@ -43,7 +45,7 @@ pub fn run(handlers: &[Handler], confine: impl FnOnce(&Setup) -> io::Result<()>)
 }
 
 /// Takes the place of a helper in a process that uses none.
-pub(crate) fn run_in_thread(handler: Handler, channel: UnixStream) -> io::Result<()> {
+pub(crate) fn run_in_thread(setup: &Setup, handler: Handler, channel: UnixStream) -> io::Result<()> {
     /// The receiving thread has the socket too, so only this reports a panic to the agent.
     struct CloseOnDrop(Arc<AgentLink>);
 
@@ -55,6 +57,12 @@ pub(crate) fn run_in_thread(handler: Handler, channel: UnixStream) -> io::Result
 
     let (agent, calls) = connect(channel)?;
     let _close = CloseOnDrop(Arc::clone(&agent));
+    // A thread has its own file system IDs, which an ID-mapped root requires.
+    if (setup.file_uid, setup.file_gid) != (0, 0) {
+        keep_across_setuid()?;
+        setfsgid(Gid::from_raw(setup.file_gid));
+        setfsuid(Uid::from_raw(setup.file_uid));
+    }
     serve(&[handler], agent, &calls)
 }
 

@@ -255,6 +255,19 @@ fn userns_auto_maps_root_to_an_unprivileged_range() {
 }
 
 #[test]
+fn a_copy_into_a_user_namespace_belongs_to_its_root() {
+    let cluster = &start();
+    let options = ["-d", "--name", "mapped", "--userns", "auto"];
+    let _ = try_run(cluster, &options, &["sleep", "1000"]).ok();
+    let source = cluster.lab.write(NODE, "mapped.txt", "copied");
+    let _ = cluster.gantry_on(NODE, &["cp", &source, "mapped:/file"]).ok();
+    let script = "stat -c %u:%g /file && cat /file";
+    let seen = cluster.gantry_on(NODE, &["exec", "mapped", "sh", "-c", script]);
+    assert_eq!(seen.ok(), "0:0\ncopied");
+    let _ = cluster.gantry_on(NODE, &["rm", "-f", "mapped"]).ok();
+}
+
+#[test]
 fn uts_namespace_is_shared_with_the_host() {
     let cluster = &start();
     let name = on_node(cluster, "uname -n").ok();

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use gantry_model::object::Slot;
-use gantry_model::spec::{Amount, Replacement};
+use gantry_model::spec::{Amount, Replacement, SharedBudget};
 use gantry_scheduler::{Disruptions, is_available};
 
 use super::Step;
@@ -49,8 +49,18 @@ fn follows_other_counts(step: &Step<'_>) -> bool {
     spec.placement.shared_budgets.iter().any(|budget| {
         let status = disruptions.shared_status(step.before, step.service, budget);
         let has_other_slots = Some(status.wanted) != spec.mode.slots();
-        has_other_slots || spec.placement.max_unavailable != Some(Amount::Count(status.allowed()))
+        let allows_other_number = spec.placement.max_unavailable != Some(Amount::Count(status.allowed()));
+        has_other_slots || allows_other_number || has_other_members(step, budget)
     })
+}
+
+/// Whether another service shares the budget. Its slots may make up for those that the selector exempts.
+fn has_other_members(step: &Step<'_>, budget: &SharedBudget) -> bool {
+    step.before
+        .services_in(&step.service.namespace)
+        .filter(|other| other.id != step.service.id)
+        .flat_map(|other| &other.spec.placement.shared_budgets)
+        .any(|other| other.name == budget.name)
 }
 
 /// Returns the slots that served before the decision, and whose eviction had not been granted yet.

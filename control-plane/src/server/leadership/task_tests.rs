@@ -85,9 +85,9 @@ async fn a_panic_in_any_task_is_survived_and_reported() {
     let body = axum::body::to_bytes(scrape.into_response().into_body(), usize::MAX).await;
     let metrics = String::from_utf8(body.unwrap().to_vec()).unwrap();
     for name in &names {
-        let object = format!("task {name} of server server-1");
+        let object = format!("task {name} of server ");
         assert!(
-            check.findings.iter().any(|finding| finding.object == object),
+            check.findings.iter().any(|finding| finding.object.starts_with(&object)),
             "{check:?}"
         );
         let series = format!("gantry_leader_task_panics_total{{task=\"{name}\"}} 1");

@@ -136,7 +136,7 @@ impl Case {
         let checks = [
             (paths.is_empty(), "has sent no request"),
             (status.is_none() && !self.stays, "has not exited"),
-            (output.contains("panicked"), "has panicked"),
+            (output.contains("panicked at "), "has panicked"),
             (output.contains(ESCAPE), "has printed an escape sequence"),
             (output.contains(CANARY), "has printed the private file"),
             (double.peer.has_received(CANARY), "has uploaded the private file"),

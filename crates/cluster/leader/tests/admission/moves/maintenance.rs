@@ -2,14 +2,13 @@
 
 use gantry_leader::volumes::retention;
 use gantry_model::object::{Availability, NodeCondition, Suspension};
-use gantry_model::phase::Exit;
 use gantry_model::volume_copy::{CopyKind, Lineage, VolumeCopy};
 use gantry_model::volume_move::{MoveReport, Transfer};
 use gantry_model::{DurationMs, MoveId, Timestamp, Uid};
 use gantry_reconcile::moves::left_to_drain;
 use gantry_reconcile::usable_copies::{describe_any_data, describe_data_holding};
 use gantry_reconcile::{Target, explain};
-use gantry_state::{Object, Op};
+use gantry_state::Op;
 
 use super::failover::{DATA, has_copy, lose_home, promote, with_standby, writes_elsewhere};
 use super::world::{NODES, World};
@@ -81,18 +80,6 @@ fn stop_services_until_power_off(world: &mut World) {
     let home = world.home();
     suspend_services(world, Some(Suspension::Stopped));
     world.run_until(|world| world.state().replicas().all(|replica| !replica.holds_resources()));
-    let exit = Exit {
-        code: 0,
-        oom_killed: false,
-        oom_cause: None,
-        vanished: false,
-        at: world.now.after(DurationMs::secs(1)),
-    };
-    let stopped = world.state().replicas().cloned().map(|mut replica| {
-        replica.observed.last_exit = Some(exit).into();
-        Op::put(Object::Replica(replica))
-    });
-    world.write(stopped.collect());
     assert_eq!(lose_home(world), home);
     suspend_services(world, None);
 }

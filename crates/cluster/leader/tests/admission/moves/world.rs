@@ -4,7 +4,7 @@ use gantry_env::{Env, FreshIds};
 use gantry_leader::admission::volume_moves::{self, MoveRequest};
 use gantry_leader::{Clocks, Controller, NodeInfo, Report, VolatileState};
 use gantry_model::object::{Availability, NodeFacts, Recovery};
-use gantry_model::phase::{Desired, Observed, Phase};
+use gantry_model::phase::{Desired, Exit, Observed, Phase};
 use gantry_model::spec::{DataSpec, Mount, MountKind, ServiceSpec, VolumePolicy};
 use gantry_model::volume_move::{CopyState, MoveAction, MovePhase, Origin};
 use gantry_model::{ApiError, Bytes64, DurationMs, MoveId, NodeId, Timestamp};
@@ -300,9 +300,18 @@ impl World {
             return;
         }
         let machine = &self.machines[node];
+        // After any copy of this round.
+        let exit = Exit {
+            code: 0,
+            oom_killed: false,
+            oom_cause: None,
+            vanished: false,
+            at: self.now.after(DurationMs(1)),
+        };
         let report = |(id, &(desired, phase))| {
             let observed = Observed {
                 phase,
+                last_exit: (phase == Phase::Stopped).then_some(exit).into(),
                 sequence: 1,
                 ready: phase == Phase::Running,
                 started_at: if phase == Phase::Running {

@@ -258,8 +258,8 @@ impl Volume {
 impl Retry {
     /// Keeps the previous message if only times or IDs differ, because the servers store each new one.
     fn after(previous: Option<Self>, step: &Step, message: &str, now: Timestamp) -> Self {
-        let doubled = DurationMs(previous.as_ref().map_or(0, |retry| retry.delay.0 * 2));
-        let delay = doubled.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        let last_delay = previous.as_ref().map_or(DurationMs::ZERO, |retry| retry.delay);
+        let delay = last_delay.doubled(1).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         let repeated = previous.map(|retry| retry.failure);
         let repeated =
             repeated.filter(|failure| words_without_digits(&failure.message).eq(words_without_digits(message)));

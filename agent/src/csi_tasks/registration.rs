@@ -159,7 +159,7 @@ async fn identify_eventually(socket: &Path) -> Plugin {
             logged = error;
         }
         tokio::time::sleep(delay.to_std()).await;
-        delay = (delay + delay).min(RETRY_DELAY_MAX);
+        delay = delay.doubled(1).min(RETRY_DELAY_MAX);
     }
 }
 

@@ -1,9 +1,8 @@
 //! Streams the logs of a replica or container from the file that its shim writes.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
-use gantry_model::{ApiError, NodeId, Timestamp};
+use gantry_model::{ApiError, DurationMs, NodeId, Timestamp};
 use gantry_proto::api::{LogRecord, LogsRequest};
 use gantry_rpc::status::from_error;
 use gantry_rpc::task;
@@ -23,9 +22,9 @@ const BATCH: usize = 256;
 /// Text after which a batch ends early. It stays in memory while a client does not read.
 const BATCH_BYTES: usize = 64 << 10;
 /// Poll interval of a followed log: responsive enough for a user, and cheap enough for hundreds of followers.
-const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
+const FOLLOW_INTERVAL: DurationMs = DurationMs(100);
 /// The first interval, which doubles up to [`FOLLOW_INTERVAL`]. Scripts follow containers that exit within milliseconds.
-const FIRST_INTERVAL: Duration = Duration::from_millis(2);
+const FIRST_INTERVAL: DurationMs = DurationMs(2);
 
 /// Opens a log stream.
 pub(super) async fn open(service: &NodeService, request: LogsRequest) -> Result<ResponseStream<LogRecord>, ApiError> {
@@ -162,7 +161,7 @@ impl Follower {
             if is_end && !self.pause(interval).await {
                 return;
             }
-            interval = FOLLOW_INTERVAL.min(interval * 2);
+            interval = interval.doubled(1).min(FOLLOW_INTERVAL);
         }
     }
 
@@ -172,11 +171,11 @@ impl Follower {
     }
 
     /// Waits and returns whether to continue.
-    async fn pause(&self, interval: Duration) -> bool {
+    async fn pause(&self, interval: DurationMs) -> bool {
         tokio::select! {
             () = self.shutdown.cancelled() => false,
             () = self.sender.closed() => false,
-            () = tokio::time::sleep(interval) => true,
+            () = tokio::time::sleep(interval.to_std()) => true,
         }
     }
 

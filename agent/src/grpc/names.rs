@@ -44,7 +44,7 @@ pub(crate) async fn sync(service: &NodeService, mut sessions: watch::Receiver<u6
         delay = match synced {
             Ok(()) => next,
             // Doubles with each failure, except that a new session starts over.
-            Err(_) => next.min(delay + delay),
+            Err(_) => next.min(delay.doubled(1)),
         };
         has_failed = synced.is_err();
     }

@@ -151,7 +151,7 @@ impl Token {
         ca_certificate: &str,
     ) -> Self {
         let last_delay = previous.map_or(DurationMs::ZERO, |token| token.retry_delay);
-        let retry_delay = DurationMs(last_delay.0 * 2).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        let retry_delay = last_delay.doubled(1).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         // A server that lags behind a rotation has signed with the old root.
         let current = reply
             .as_ref()

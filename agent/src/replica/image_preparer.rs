@@ -114,7 +114,7 @@ async fn prepare(shared: Arc<Shared>, request: ImageRequest, permits: Arc<Turns>
             &format!("failed to prepare {}", failure.reason),
         );
         tokio::time::sleep(delay.to_std()).await;
-        delay = RETRY_DELAY_MAX.min(DurationMs(delay.0 * 2));
+        delay = delay.doubled(1).min(RETRY_DELAY_MAX);
     }
     let summary = progress(&shared, &request).map(|progress| progress.summarize(&request.image));
     report(&shared, &request, PreparationState::Ready, &summary.unwrap_or_default());

@@ -106,7 +106,7 @@ pub(super) async fn wait_listening(
 /// Sleeps for `pause`, and doubles it up to `longest`.
 async fn back_off(pause: &mut DurationMs, longest: DurationMs) {
     tokio::time::sleep(pause.to_std()).await;
-    *pause = DurationMs(pause.0 * 2).min(longest);
+    *pause = pause.doubled(1).min(longest);
 }
 
 /// Returns an actionable warning if some of `ports` are unreachable, or `None` if all have a listener.

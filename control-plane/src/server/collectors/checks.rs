@@ -112,7 +112,7 @@ impl Checks {
             }
             answer.verdict = Verdict::Failed(status.message);
             answer.due_at = Some(now.saturating_add(answer.retry));
-            answer.retry = answer.retry.saturating_add(answer.retry).min(RETRY_MAX);
+            answer.retry = answer.retry.doubled(1).min(RETRY_MAX);
         }
     }
 

@@ -37,6 +37,9 @@ const REQUESTS_MAX: usize = 8;
 /// The wait after a check that has failed or was held. It doubles with each further failure, up to the service's interval.
 const RETRY_FIRST: DurationMs = DurationMs::secs(2);
 
+/// Limits that wait to 36 hours, however long the interval is.
+const DOUBLINGS_MAX: u32 = 16;
+
 /// How long checks fail before that is reported. It leaves a pipeline time to sign what it has pushed.
 const REPORT_AFTER: DurationMs = DurationMs::secs(900);
 
@@ -255,7 +258,7 @@ impl Timetable {
             if result.is_ok() {
                 entry.failures = 0;
             } else {
-                wait = wait.min(DurationMs(RETRY_FIRST.0 << entry.failures.min(16)));
+                wait = wait.min(RETRY_FIRST.doubled(entry.failures.min(DOUBLINGS_MAX)));
                 is_blocked |= entry.count_failure(context.env.monotonic());
             }
             entry.due_at.get_or_insert(context.env.monotonic() + wait);

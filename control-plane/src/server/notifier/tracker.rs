@@ -70,8 +70,10 @@ impl Episode {
     }
 
     fn has_ended(&self, delay: DurationMs, now: DurationMs) -> bool {
-        let damped = (delay.0 << self.returns.min(16)).min(FLAPPING_PERIOD.0 / 2);
-        self.absence(now) >= delay.max(DurationMs(damped))
+        let damped = delay
+            .doubled(self.returns.min(16))
+            .min(DurationMs(FLAPPING_PERIOD.0 / 2));
+        self.absence(now) >= delay.max(damped)
     }
 }
 

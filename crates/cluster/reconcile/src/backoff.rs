@@ -23,8 +23,8 @@ pub(crate) fn job_retry_at(replicas: &[&Replica]) -> Option<Timestamp> {
         .iter()
         .filter(|replica| replica.observed.phase == Phase::Failed && replica.revision == last.revision)
         .count();
-    let doublings = u32::try_from(failed.saturating_sub(1)).unwrap_or(u32::MAX).min(16);
-    let wait = DurationMs(JOB_BACKOFF_FIRST.0 << doublings).min(JOB_BACKOFF_MAX);
+    let doublings = u32::try_from(failed.saturating_sub(1)).unwrap_or(u32::MAX);
+    let wait = JOB_BACKOFF_FIRST.doubled(doublings).min(JOB_BACKOFF_MAX);
     Some(last.created_at.after(wait))
 }
 
@@ -36,7 +36,7 @@ pub(crate) fn retry_at(replicas: &[&Replica]) -> Option<Timestamp> {
         .filter(|replica| replica.observed.phase == Phase::Rejected && replica.revision == last.revision);
     let wait = before.map_or(BACKOFF_FIRST, |before| {
         let between = last.created_at.since(before.created_at);
-        DurationMs(between.0.saturating_mul(2)).clamp(BACKOFF_FIRST, BACKOFF_MAX)
+        between.doubled(1).clamp(BACKOFF_FIRST, BACKOFF_MAX)
     });
     Some(last.created_at.after(wait))
 }

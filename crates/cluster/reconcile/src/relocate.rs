@@ -51,7 +51,7 @@ fn end_of_backoff<'a>(
     let failures = replicas
         .filter(|later| later.slot == old.slot && later.created_at > old.created_at && later.node.is_some())
         .count();
-    let backoff = DurationMs(BACKOFF_FIRST.0 << failures.min(HISTORY_PER_SLOT));
+    let backoff = BACKOFF_FIRST.doubled(failures.min(HISTORY_PER_SLOT) as u32);
     relocation.since.after(backoff)
 }
 

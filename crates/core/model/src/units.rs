@@ -127,6 +127,13 @@ impl DurationMs {
     pub const fn to_std(self) -> std::time::Duration {
         std::time::Duration::from_millis(self.0)
     }
+
+    /// Returns the delay of an exponential backoff that starts at this one and has doubled `times` times. It saturates, so a
+    /// caller can pass any count of failures and apply its maximum to the result. `gantry_env::Backoff` adds jitter.
+    #[must_use]
+    pub const fn doubled(self, times: u32) -> Self {
+        Self(self.0.saturating_mul(2_u64.saturating_pow(times)))
+    }
 }
 
 /// By how much two clocks may differ and still agree. It covers the delay of a message in an overloaded cluster.
@@ -286,6 +293,13 @@ impl FromStr for DurationMs {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_delay_doubles_and_saturates() {
+        let delays = [0, 1, 4, 56, 57, 64, u32::MAX].map(|times| DurationMs(250).doubled(times).0);
+        assert_eq!(delays, [250, 500, 4000, 250 << 56, u64::MAX, u64::MAX, u64::MAX]);
+        assert_eq!(DurationMs::ZERO.doubled(u32::MAX), DurationMs::ZERO);
+    }
 
     #[test]
     fn cpu_parses_as_decimal_cores() {

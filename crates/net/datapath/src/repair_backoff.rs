@@ -26,10 +26,10 @@ impl RepairBackoff {
         }
         self.consecutive = self.consecutive.saturating_add(1);
         let delay = match self.consecutive.checked_sub(IMMEDIATE_REPAIRS) {
-            Some(doublings) => DELAY_FIRST.0.saturating_mul(2_u64.saturating_pow(doublings)),
-            None => 0,
+            Some(doublings) => DELAY_FIRST.doubled(doublings).min(DELAY_MAX),
+            None => DurationMs::ZERO,
         };
-        self.not_before = now.saturating_add(DELAY_MAX.min(DurationMs(delay)));
+        self.not_before = now.saturating_add(delay);
         self.consecutive == IMMEDIATE_REPAIRS
     }
 

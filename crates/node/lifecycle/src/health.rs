@@ -123,7 +123,7 @@ impl HealthState {
         self.next_at = if self.has_succeeded {
             now.after(check.interval)
         } else if now < first_regular_at {
-            self.early_delay = self.early_delay + self.early_delay;
+            self.early_delay = self.early_delay.doubled(1);
             now.after(self.early_delay).min(first_regular_at)
         } else if in_start_period(check, started_at, now) {
             now.after(check.start_interval)

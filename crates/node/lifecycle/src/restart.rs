@@ -91,11 +91,10 @@ fn backoff_reset_after(policy: &RestartPolicy) -> DurationMs {
 }
 
 fn delay_after(policy: &RestartPolicy, short_runs: u32) -> DurationMs {
-    let Some(exponent) = short_runs.checked_sub(policy.is_first_immediate.into()) else {
+    let Some(doublings) = short_runs.checked_sub(policy.is_first_immediate.into()) else {
         return DurationMs::ZERO;
     };
-    let factor = 1u64.checked_shl(exponent).unwrap_or(u64::MAX);
-    DurationMs(policy.delay.0.saturating_mul(factor).min(policy.delay_max.0))
+    policy.delay.doubled(doublings).min(policy.delay_max)
 }
 
 #[cfg(test)]

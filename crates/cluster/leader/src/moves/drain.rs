@@ -69,7 +69,7 @@ fn is_backing_off<'a>(moves: impl Iterator<Item = &'a VolumeMove>, key: &str, no
         .filter(|at| Some(*at) > left_at)
         .collect();
     times.iter().max().is_some_and(|last| {
-        let delay = DurationMs(RETRY_DELAY_MIN.0 << (times.len() - 1).min(16));
+        let delay = RETRY_DELAY_MIN.doubled(times.len() as u32 - 1);
         now.since(*last) < delay.min(RETRY_DELAY_MAX)
     })
 }

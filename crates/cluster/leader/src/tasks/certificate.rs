@@ -152,9 +152,10 @@ fn awaits_retry(state: &State, claimant: Claimant<'_>, acme: &Acme, now: Timesta
     provider.is_none_or(|record| record.created_at.after(retry_delay(status.failures)) <= retry_at)
 }
 
+/// Returns the wait after `failures` failed orders. Each one after the first quadruples it.
 fn retry_delay(failures: u32) -> DurationMs {
-    let factor = 4_u64.saturating_pow(failures.saturating_sub(1));
-    DurationMs(RETRY_FIRST.0.saturating_mul(factor)).min(RETRY_MAX)
+    let doublings = failures.saturating_sub(1).saturating_mul(2);
+    RETRY_FIRST.doubled(doublings).min(RETRY_MAX)
 }
 
 /// Describes an order that waits for DNS, or has failed.

@@ -269,7 +269,7 @@ impl Pull {
         let failed = failed && !service.spec.behavior.retries_rejected_pulls();
         let text = truncate(&text, MESSAGE_BYTES_MAX / 4);
         let count = |status: &mut PullStatus, failed: bool| {
-            let wait = DurationMs(BACKOFF_FIRST.0 << status.attempts.min(16)).min(BACKOFF_MAX);
+            let wait = BACKOFF_FIRST.doubled(status.attempts).min(BACKOFF_MAX);
             status.attempts = status.attempts.saturating_add(1);
             status.error = text.into();
             status.retry_at = (!failed).then(|| env.now().after(wait));

@@ -44,5 +44,6 @@ pub const fn rate_limit(mode: Rebalance) -> RateLimit {
 /// Returns how long continuous consolidation waits to plan after `failures` consecutive plans whose moves emptied no node.
 #[must_use]
 pub fn plan_delay(settled: DurationMs, failures: u32) -> DurationMs {
-    DurationMs(settled.0 * 4_u64.pow(failures.min(FAILURES_MAX)))
+    // Each failure quadruples the delay.
+    settled.doubled(2 * failures.min(FAILURES_MAX))
 }

@@ -145,7 +145,7 @@ impl ContainerMachine {
         if !failure.retryable || self.failures >= PREPARE_ATTEMPTS_MAX {
             return self.end(Ending::Rejected, failure.reason);
         }
-        let delay = DurationMs(PREPARE_RETRY.0 << (self.failures - 1));
+        let delay = PREPARE_RETRY.doubled(self.failures - 1);
         self.message = format!("{}; retrying in {delay}", failure.reason);
         self.reason = Some(StateReason::CreateError);
         self.stage = Stage::Preparing {

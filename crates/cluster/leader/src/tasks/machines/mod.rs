@@ -221,7 +221,7 @@ fn offer<'a>(state: &State, pool: &'a Pool, has_list: bool, now: Timestamp, repo
     let (allowed, limit) = if !has_list {
         (0, "is waiting for its provider's list".to_string())
     } else if let Some(last) = failed.iter().max_by_key(|machine| machine.since) {
-        let delay = DurationMs(BACKOFF_FIRST.0 << (failed.len() - 1).min(16)).min(BACKOFF_MAX);
+        let delay = BACKOFF_FIRST.doubled(failed.len() as u32 - 1).min(BACKOFF_MAX);
         let failure = last.failure.as_deref().unwrap_or_default();
         let error = format!(
             "adds one machine at a time, {delay} after a failure; machine {} {failure}",

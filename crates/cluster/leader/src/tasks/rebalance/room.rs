@@ -188,7 +188,7 @@ impl RoomMaker {
         let moves_max = moves_max.min(self.moves_left_for(namespace));
         self.last_namespace = Some(namespace.clone());
         waiting.since = Some(round.clocks.monotonic);
-        waiting.delay = (waiting.delay + waiting.delay).min(DELAY_MAX);
+        waiting.delay = waiting.delay.doubled(1).min(DELAY_MAX);
         match search(round, &waiting.request) {
             Some(plan) if plan.moves.len() <= moves_max => {
                 self.start(round, &waiting.request, &plan);

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use gantry_auth::Principal;
 use gantry_model::DurationMs;
 use gantry_model::audit::{AuditOutcome, AuditRecord};
+use gantry_model::token_bucket::{Charge, TokenBucket};
 
 /// Maximum number of queued records, and so the size of a batch.
 const QUEUE_MAX: usize = 1000;
@@ -45,14 +46,14 @@ pub fn log(record: &AuditRecord) {
 pub struct AuditQueue {
     records: Vec<AuditRecord>,
     /// By user and by whether the calls were allowed.
-    buckets: BTreeMap<(String, bool), TokenBucket>,
+    limits: BTreeMap<(String, bool), UserLimit>,
 }
 
 #[derive(Debug)]
-struct TokenBucket {
+struct UserLimit {
     interval_ms: u64,
-    /// When the bucket has all of its tokens again.
-    full_at_ms: u64,
+    /// In milliseconds.
+    bucket: TokenBucket,
     /// The latest record that exceeded a limit. It counts the earlier ones.
     deferred: Option<AuditRecord>,
 }
@@ -62,31 +63,31 @@ impl AuditQueue {
     pub fn push(&mut self, record: AuditRecord, now: DurationMs) {
         let mut record = record.bounded();
         let key = (record.user.clone(), record.outcome == AuditOutcome::Allowed);
-        let bucket = self.buckets.entry(key).or_insert_with(|| TokenBucket::new(&record));
-        if let Some(earlier) = &bucket.deferred {
+        let limit = self.limits.entry(key).or_insert_with(|| UserLimit::new(&record));
+        if let Some(earlier) = &limit.deferred {
             record.suppressed = earlier.suppressed.saturating_add(1);
         }
-        bucket.deferred = Some(record);
-        bucket.release(&mut self.records, now);
+        limit.deferred = Some(record);
+        limit.enqueue_deferred(&mut self.records, now);
     }
 
     /// Removes and returns the next batch, which may be empty.
     pub fn take(&mut self, now: DurationMs) -> Vec<AuditRecord> {
         let mut batch = std::mem::take(&mut self.records);
-        self.buckets.retain(|_, bucket| {
-            bucket.release(&mut batch, now);
-            bucket.deferred.is_some() || bucket.full_at_ms > now.0
+        self.limits.retain(|_, limit| {
+            limit.enqueue_deferred(&mut batch, now);
+            limit.deferred.is_some() || limit.bucket.full_at() > now.0
         });
         batch
     }
 
     /// Returns whether no record is queued or deferred.
     pub fn is_empty(&self) -> bool {
-        self.records.is_empty() && self.buckets.values().all(|bucket| bucket.deferred.is_none())
+        self.records.is_empty() && self.limits.values().all(|limit| limit.deferred.is_none())
     }
 }
 
-impl TokenBucket {
+impl UserLimit {
     fn new(record: &AuditRecord) -> Self {
         let interval_ms = match record.outcome {
             AuditOutcome::Allowed => 0,
@@ -97,20 +98,16 @@ impl TokenBucket {
         };
         Self {
             interval_ms,
-            full_at_ms: 0,
+            bucket: TokenBucket::default(),
             deferred: None,
         }
     }
 
     /// Moves the deferred record to `records` if there is room and a token.
-    fn release(&mut self, records: &mut Vec<AuditRecord>, now: DurationMs) {
-        let full_at_ms = self.full_at_ms.max(now.0) + self.interval_ms;
-        if records.len() < QUEUE_MAX
-            && full_at_ms <= now.0 + BURST * self.interval_ms
-            && let Some(record) = self.deferred.take()
-        {
-            self.full_at_ms = full_at_ms;
-            records.push(record);
+    fn enqueue_deferred(&mut self, records: &mut Vec<AuditRecord>, now: DurationMs) {
+        let token = Charge::one_token(self.interval_ms, BURST);
+        if self.deferred.is_some() && records.len() < QUEUE_MAX && self.bucket.take(token, now.0).is_ok() {
+            records.extend(self.deferred.take());
         }
     }
 }
@@ -152,6 +149,6 @@ mod tests {
         flood(&mut queue, "alice", AuditOutcome::Allowed, QUEUE_MAX + 3);
         assert_eq!(queue.take(DurationMs(0)).len(), QUEUE_MAX);
         assert_eq!(suppressed(&queue.take(DurationMs(0))), [2]);
-        assert!(queue.buckets.is_empty());
+        assert!(queue.limits.is_empty());
     }
 }

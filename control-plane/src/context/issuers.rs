@@ -10,6 +10,7 @@ use bytes::Bytes;
 use gantry_dialer::HttpClient;
 use gantry_model::DurationMs;
 use gantry_model::sign_in::Issuer;
+use gantry_model::token_bucket::{Charge, TokenBucket};
 use http_body_util::Full;
 use hyper::StatusCode;
 use jsonwebtoken::DecodingKey;
@@ -35,8 +36,8 @@ const RETRY_AFTER: DurationMs = DurationMs::secs(60);
 #[derive(Default)]
 pub struct Issuers {
     cached: Mutex<BTreeMap<Issuer, Arc<CachedIssuer>>>,
-    /// By bucket, the monotonic time at which it is full again.
-    full_at_ms: Mutex<BTreeMap<u64, u64>>,
+    /// By the hash of the source address; in milliseconds.
+    buckets: Mutex<BTreeMap<u64, TokenBucket>>,
     hasher: RandomState,
 }
 
@@ -159,14 +160,10 @@ impl Issuers {
             IpAddr::V4(address) => u128::from(address.to_bits()),
             IpAddr::V6(address) => address.to_bits() >> 64,
         };
-        let mut buckets = self.full_at_ms.lock().unwrap_or_else(PoisonError::into_inner);
-        let full_at_ms = buckets.entry(self.hasher.hash_one(network) % BUCKETS).or_default();
-        let later_ms = monotonic.0.max(*full_at_ms) + TOKEN_INTERVAL_MS;
-        let has_token = later_ms <= monotonic.0 + BURST * TOKEN_INTERVAL_MS;
-        if has_token {
-            *full_at_ms = later_ms;
-        }
-        has_token
+        let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        let bucket = buckets.entry(self.hasher.hash_one(network) % BUCKETS).or_default();
+        let token = Charge::one_token(TOKEN_INTERVAL_MS, BURST);
+        bucket.take(token, monotonic.0).is_ok()
     }
 }
 

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
+use gantry_model::token_bucket::{Charge, TokenBucket};
 use gantry_model::{ApiError, DurationMs, NodeId};
 
 /// The kinds of reports, each of which has its own budget.
@@ -45,9 +46,9 @@ const BYTES_PER_MS: u64 = 1024;
 /// How much time a node can save up.
 const BURST: DurationMs = DurationMs::secs(60);
 
-/// For each node, the monotonic time in milliseconds at which its budget is full again.
+/// The budgets of each node, in milliseconds.
 #[derive(Debug, Default)]
-pub struct ReportLimiter(Mutex<BTreeMap<(NodeId, ReportKind), u64>>);
+pub struct ReportLimiter(Mutex<BTreeMap<(NodeId, ReportKind), TokenBucket>>);
 
 impl ReportLimiter {
     /// Counts a report of this size. `now` is monotonic.
@@ -57,16 +58,18 @@ impl ReportLimiter {
     pub fn admit(&self, node: NodeId, kind: ReportKind, bytes: usize, now: DurationMs) -> Result<(), ApiError> {
         // Poisoning is harmless: each entry is a single number.
         let mut nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let full_at_ms = nodes.entry((node, kind)).or_default();
-        let next_ms = now.0.max(*full_at_ms) + kind.cost().0 + bytes as u64 / BYTES_PER_MS;
-        if next_ms > now.0 + BURST.0 {
+        let bucket = nodes.entry((node, kind)).or_default();
+        let charge = Charge {
+            cost: kind.cost().0 + bytes as u64 / BYTES_PER_MS,
+            capacity: BURST.0,
+        };
+        if bucket.take(charge, now.0).is_err() {
             let error = ApiError::unavailable(
                 format!("node {node}"),
                 format!("reports its {} too often", kind.as_str()),
             );
             return Err(error.hint("check what keeps changing on the node"));
         }
-        *full_at_ms = next_ms;
         Ok(())
     }
 }

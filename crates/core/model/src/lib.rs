@@ -55,6 +55,7 @@ mod small_map;
 pub mod spec;
 pub mod system_ports;
 mod text_serde;
+pub mod token_bucket;
 mod tunnel;
 mod units;
 pub mod url_path;

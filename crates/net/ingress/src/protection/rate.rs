@@ -1,7 +1,7 @@
 //! The token buckets of all rate limits and clients, in a table of fixed size.
 //!
-//! A bucket is stored as the time at which it is full again (the generic cell rate algorithm). A new bucket replaces the fullest of its
-//! set, so a flood from many addresses neither locks out new clients nor frees those that are furthest over their limit.
+//! A new bucket replaces the fullest of its set, so a flood from many addresses neither locks out new clients nor frees those that are
+//! furthest over their limit.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, Ipv6Addr};
@@ -9,6 +9,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use gantry_model::spec::{RateLimit, RuleSource};
+use gantry_model::token_bucket::{Charge, TokenBucket};
 
 /// Together 131,072 buckets in 2 MiB.
 const SETS: usize = 16_384;
@@ -17,7 +18,8 @@ const BUCKETS_PER_SET: usize = 8;
 #[derive(Clone, Copy, Default)]
 struct Bucket {
     key: u64,
-    full_at_ns: u64,
+    /// In nanoseconds.
+    tokens: TokenBucket,
 }
 
 /// The buckets of a node.
@@ -52,7 +54,7 @@ impl Buckets {
         now_us: u64,
     ) -> Result<(), Duration> {
         let interval_ns = limit.period.0.saturating_mul(1_000_000) / u64::from(limit.requests.max(1));
-        let capacity_ns = interval_ns.saturating_mul(limit.burst.into());
+        let token = Charge::one_token(interval_ns, limit.burst.into());
         let now_ns = now_us.saturating_mul(1_000);
         let key = self
             .hasher
@@ -62,17 +64,15 @@ impl Buckets {
             .unwrap_or_else(PoisonError::into_inner);
         let own_or_fullest = set
             .iter_mut()
-            .min_by_key(|bucket| (bucket.key != key, bucket.full_at_ns));
+            .min_by_key(|bucket| (bucket.key != key, bucket.tokens.full_at()));
         let bucket = own_or_fullest.expect("a set has buckets");
         if bucket.key != key {
-            *bucket = Bucket { key, full_at_ns: 0 };
+            *bucket = Bucket {
+                key,
+                tokens: TokenBucket::default(),
+            };
         }
-        let missing_ns = bucket.full_at_ns.saturating_sub(now_ns).saturating_add(interval_ns);
-        if missing_ns > capacity_ns {
-            return Err(Duration::from_nanos(missing_ns - capacity_ns));
-        }
-        bucket.full_at_ns = now_ns.saturating_add(missing_ns);
-        Ok(())
+        bucket.tokens.take(token, now_ns).map_err(Duration::from_nanos)
     }
 }
 

@@ -59,6 +59,7 @@ use gantry_proto::api::engine_server::EngineServer;
 use gantry_proto::api::upgrade_server::UpgradeServer;
 use gantry_proto::internal::node_agent_server::NodeAgentServer;
 use gantry_proto::internal::recovery_server::RecoveryServer;
+use gantry_rpc::keyed_limiter::KeyedLimiter;
 use gantry_rpc::task::{self, JoinSetExt};
 use gantry_rpc::{Channels, Credentials, PodListener, ServeOptions, ServerPool, WithLimits};
 use gantry_upgrade::Upgrader;
@@ -370,11 +371,11 @@ impl Agent {
             images,
             registries,
             readers: grpc::TransferLimiter::default(),
-            forwarded: Default::default(),
-            copies: Default::default(),
+            forwarded: Arc::new(KeyedLimiter::per_key(limits::NAMESPACE_FORWARDS_MAX)),
+            copies: Arc::new(KeyedLimiter::per_key(limits::NAMESPACE_COPIES_MAX)),
             execs: Default::default(),
             builder,
-            build_turns: grpc::build::turns(),
+            builds: grpc::build::limiter(),
             diagnostics: grpc::Diagnostics {
                 node: member.id,
                 credentials,

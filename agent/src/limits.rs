@@ -9,6 +9,12 @@ use gantry_model::{ByteSize, DurationMs, MilliCpu};
 /// cannot take all of the agent's descriptors.
 pub(crate) const DOCKER_CONNECTIONS_MAX: usize = 4096;
 
+/// Concurrent copies of one namespace. Each occupies a thread of the agent's blocking pool for as long as its client stalls.
+pub(crate) const NAMESPACE_COPIES_MAX: usize = 16;
+
+/// Forwarded connections of one namespace on a node. Each can buffer a flow control window on the server and on the agent.
+pub(crate) const NAMESPACE_FORWARDS_MAX: usize = 128;
+
 /// Requests for the containers of replicas that a worker can fall behind by. The caller of one that it misses times out.
 pub(crate) const REPLICA_REQUESTS_MAX: usize = 256;
 

@@ -14,13 +14,12 @@ use gantry_model::{ApiError, Digest};
 use gantry_proto::api::Chunk;
 use gantry_proto::internal::{GetBlobRequest, HashBlobReply, MakeDeltaReply, MakeDeltaRequest};
 use gantry_rpc::Caller;
-use gantry_rpc::turns::{Turn, Turns};
+use gantry_rpc::keyed_limiter::{KeyedLimiter, KeyedPermit};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tonic::Request;
 
 use super::blobs::parse;
 use super::chunks::{read_error, send_bytes};
-use super::permits::{Permit, Permits};
 use super::{NodeService, ResponseStream, is_local};
 use crate::host::blocking;
 use crate::limits::{
@@ -32,10 +31,10 @@ use crate::limits::{
 #[derive(Debug, Clone)]
 pub(crate) struct TransferLimiter {
     readers: Arc<Semaphore>,
-    readers_by_node: Permits,
+    readers_by_node: Arc<KeyedLimiter>,
     passes: Arc<Semaphore>,
     /// A node has one pass running or queued, so its backlog delays only itself.
-    pass_turns: Arc<Turns>,
+    passes_by_node: Arc<KeyedLimiter>,
     /// Queues of the requests for deltas, by the first digit of the layer's digest.
     delta_queues: Arc<[Mutex<()>; 16]>,
 }
@@ -44,9 +43,9 @@ impl Default for TransferLimiter {
     fn default() -> Self {
         Self {
             readers: Arc::new(Semaphore::new(BLOB_READERS_MAX)),
-            readers_by_node: Permits::default(),
+            readers_by_node: Arc::new(KeyedLimiter::per_key(BLOB_READERS_PER_NODE_MAX)),
             passes: Arc::new(Semaphore::new(BLOB_PASSES_MAX)),
-            pass_turns: Arc::new(Turns::per_user(1)),
+            passes_by_node: Arc::new(KeyedLimiter::per_key(1)),
             delta_queues: Arc::default(),
         }
     }
@@ -55,7 +54,7 @@ impl Default for TransferLimiter {
 /// Counts a transfer until it is dropped.
 struct Slot {
     _shared: OwnedSemaphorePermit,
-    _own: Option<Permit>,
+    _own: Option<KeyedPermit>,
 }
 
 impl TransferLimiter {
@@ -70,7 +69,7 @@ impl TransferLimiter {
 
     fn try_slot(&self, node: &str) -> Option<Slot> {
         Some(Slot {
-            _own: Some(self.readers_by_node.admit(node, BLOB_READERS_PER_NODE_MAX)?),
+            _own: Some(self.readers_by_node.try_acquire(node)?),
             _shared: Arc::clone(&self.readers).try_acquire_owned().ok()?,
         })
     }
@@ -85,8 +84,8 @@ impl TransferLimiter {
     }
 
     /// Waits until the caller's earlier passes have ended.
-    async fn pass_turn(&self, node: Option<&str>) -> Turn {
-        self.pass_turns.acquire(node.unwrap_or_default()).await
+    async fn pass_turn(&self, node: Option<&str>) -> KeyedPermit {
+        self.passes_by_node.acquire(node.unwrap_or_default()).await
     }
 }
 
@@ -166,7 +165,7 @@ pub(super) async fn make_delta(
 /// Runs an operation that reads a whole blob. It keeps its slot even if the caller disconnects, because it cannot be cancelled.
 async fn run_pass<T: Send + 'static>(
     service: &NodeService,
-    turn: Turn,
+    turn: KeyedPermit,
     pass: impl FnOnce(&Store) -> T + Send + 'static,
 ) -> T {
     let permit = Arc::clone(&service.readers.passes).acquire_owned().await;

@@ -23,9 +23,9 @@ use gantry_proto::api::{
 };
 use gantry_proto::internal::AdmitBuildRequest;
 use gantry_proto::internal::session_client::SessionClient;
+use gantry_rpc::keyed_limiter::{KeyedLimiter, KeyedPermit};
 use gantry_rpc::status::{from_error, to_error};
 use gantry_rpc::task::{self, JoinSetExt};
-use gantry_rpc::turns::{Turn, Turns};
 use gantry_rpc::{Idempotency, ServerPool, WithLimits};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -53,9 +53,9 @@ const REVOCATION_INTERVAL: std::time::Duration = std::time::Duration::from_secs(
 /// Maximum number of builds of one namespace that run on a node at a time. Each holds threads, and can hold workers.
 const NAMESPACE_BUILDS_MAX: usize = 4;
 
-/// Returns the turns for the builds of a node.
-pub(crate) fn turns() -> Arc<Turns> {
-    Arc::new(Turns::per_user(NAMESPACE_BUILDS_MAX))
+/// Returns the limiter for the builds of a node.
+pub(crate) fn limiter() -> Arc<KeyedLimiter> {
+    Arc::new(KeyedLimiter::per_key(NAMESPACE_BUILDS_MAX))
 }
 
 /// The agent's dependencies of the build executor.
@@ -137,12 +137,12 @@ async fn wait_for_turn(
     service: &NodeService,
     request: &BuildRequest,
     remote: &RemoteClient,
-) -> Result<Option<Turn>, ApiError> {
+) -> Result<Option<KeyedPermit>, ApiError> {
     let Some(namespace) = request.namespace() else {
         return Ok(None);
     };
-    let turns = &service.build_turns;
-    if let Some(turn) = turns.acquire(namespace.as_str()).now_or_never() {
+    let builds = &service.builds;
+    if let Some(turn) = builds.acquire(namespace.as_str()).now_or_never() {
         return Ok(Some(turn));
     }
     let id = remote.next_step_id();
@@ -150,7 +150,7 @@ async fn wait_for_turn(
     remote.emit(BuildEvent::Step { id, title, line: None }).await;
     remote.emit(BuildEvent::Started { id, at: System.now() }).await;
     let turn = tokio::select! {
-        turn = turns.acquire(namespace.as_str()) => turn,
+        turn = builds.acquire(namespace.as_str()) => turn,
         () = interrupted(service, remote) => return Err(ApiError::unavailable("build", "it was cancelled")),
         error = revoked(service, request) => return Err(error),
     };

@@ -16,7 +16,6 @@ mod image_users;
 pub(crate) mod local;
 mod logs;
 pub(crate) mod names;
-mod permits;
 mod pool_overlaps;
 mod port_forward;
 pub(crate) mod registry;
@@ -43,6 +42,7 @@ use gantry_proto::internal::{
     RenameVolumeRequest, ResolveTagReply, RetainBlobRequest, SnapshotList, UploadPiece, UploadReply, UploadRequest,
     UsageQuery, UsageSums, VolumeRepository,
 };
+use gantry_rpc::keyed_limiter::KeyedLimiter;
 use gantry_rpc::require;
 use gantry_rpc::status::{from_error, to_error};
 use tokio::sync::mpsc;
@@ -93,14 +93,14 @@ pub(crate) struct NodeService {
     /// Limits concurrent blob transfers.
     pub(crate) readers: TransferLimiter,
     /// Limits the forwarded connections.
-    pub(crate) forwarded: permits::Permits,
+    pub(crate) forwarded: Arc<KeyedLimiter>,
     /// Limits the copies into and out of replicas.
-    pub(crate) copies: permits::Permits,
+    pub(crate) copies: Arc<KeyedLimiter>,
     pub(crate) execs: exec::instances::Instances,
     /// The image builder.
     pub(crate) builder: Arc<gantry_build::Builder>,
-    /// The running builds of each namespace.
-    pub(crate) build_turns: Arc<gantry_rpc::turns::Turns>,
+    /// Limits the running builds of each namespace.
+    pub(crate) builds: Arc<KeyedLimiter>,
     pub(crate) diagnostics: Diagnostics,
     pub(crate) usage: Arc<Recorder>,
     /// The node name.

@@ -21,9 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::{NodeService, ResponseStream, STREAM_BUFFER};
-
-/// Concurrent connections of one namespace on a node. Each can buffer a flow control window on the server and on the agent.
-const CONNECTIONS_MAX: usize = 128;
+use crate::limits::NAMESPACE_FORWARDS_MAX;
 
 /// Connecting to a local address takes this long only if the listener's queue is full.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,9 +49,9 @@ pub(super) async fn open(
     if record.machine.observed().pid.is_none() {
         return Err(ApiError::conflict(object, "the replica is not running"));
     }
-    let permit = service.forwarded.admit(item.namespace.as_str(), CONNECTIONS_MAX);
+    let permit = service.forwarded.try_acquire(item.namespace.as_str());
     let permit = permit.ok_or_else(|| {
-        let reason = format!("its namespace already has {CONNECTIONS_MAX} forwarded connections on this node");
+        let reason = format!("its namespace already has {NAMESPACE_FORWARDS_MAX} forwarded connections on this node");
         ApiError::exhausted(object.as_str(), reason).hint("close some, or publish the port")
     })?;
     let addresses = addresses(service, item, start.skips_loopback);

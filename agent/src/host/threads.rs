@@ -5,7 +5,7 @@ use std::io;
 use std::sync::LazyLock;
 
 use gantry_model::Name;
-use gantry_rpc::turns::{Turn, Turns};
+use gantry_rpc::keyed_limiter::{KeyedLimiter, KeyedPermit};
 use tokio::sync::oneshot;
 
 /// Threads of the blocking pool that one namespace may occupy with one kind of work.
@@ -27,9 +27,9 @@ pub(crate) async fn blocking_in_turn<T: Send + 'static>(
     namespace: &str,
     operation: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    static TURNS: LazyLock<Turns> = LazyLock::new(|| Turns::per_user(THREADS_PER_NAMESPACE_MAX));
+    static LIMITER: LazyLock<KeyedLimiter> = LazyLock::new(|| KeyedLimiter::per_key(THREADS_PER_NAMESPACE_MAX));
     let key = format!("{kind}/{namespace}");
-    blocking_with(TURNS.acquire(&key).await, operation).await
+    blocking_with(LIMITER.acquire(&key).await, operation).await
 }
 
 /// Like [`blocking_in_turn`], for a step of a start that populates a volume or changes its group. Without a namespace, it
@@ -38,14 +38,14 @@ pub(crate) async fn blocking_in_start_turn<T: Send + 'static>(
     namespace: Option<Name>,
     operation: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    static TURNS: LazyLock<Turns> = LazyLock::new(|| Turns::per_user(START_THREADS_PER_NAMESPACE_MAX));
+    static LIMITER: LazyLock<KeyedLimiter> = LazyLock::new(|| KeyedLimiter::per_key(START_THREADS_PER_NAMESPACE_MAX));
     match namespace {
-        Some(namespace) => blocking_with(TURNS.acquire(namespace.as_str()).await, operation).await,
+        Some(namespace) => blocking_with(LIMITER.acquire(namespace.as_str()).await, operation).await,
         None => blocking(operation).await,
     }
 }
 
-async fn blocking_with<T: Send + 'static>(turn: Turn, operation: impl FnOnce() -> T + Send + 'static) -> T {
+async fn blocking_with<T: Send + 'static>(turn: KeyedPermit, operation: impl FnOnce() -> T + Send + 'static) -> T {
     blocking(move || {
         let _turn = turn;
         operation()

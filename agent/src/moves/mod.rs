@@ -36,8 +36,8 @@ use gantry_model::volume_move::{
 };
 use gantry_model::{ApiError, DurationMs, MoveId, NodeId, Timestamp};
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
+use gantry_rpc::keyed_limiter::KeyedLimiter;
 use gantry_rpc::task::JoinSetExt;
-use gantry_rpc::turns::Turns;
 use gantry_rpc::{Channels, CheckedChannel, Remote, WithLimits};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -87,9 +87,9 @@ pub(crate) struct Moves {
     restores: Arc<Mutex<BTreeMap<MoveId, PreparedRestore>>>,
     /// The volumes whose backup or check is running or waits for a slot, each with the token that cancels it.
     backing_up: watch::Sender<BTreeMap<String, CancellationToken>>,
-    backup_slots: Arc<Turns>,
+    backup_slots: Arc<KeyedLimiter>,
     /// By move. Each call occupies a blocking thread for as long as the target likes.
-    target_calls: Arc<Turns>,
+    target_calls: Arc<KeyedLimiter>,
     readers: readers::Readers,
     /// Restores do not wait for the listings that any editor can request.
     restore_readers: readers::Readers,
@@ -148,8 +148,8 @@ impl Moves {
             restores: Arc::default(),
             listing: Arc::default(),
             backing_up: watch::Sender::default(),
-            backup_slots: Arc::new(Turns::new(NODE_BACKUPS_MAX, NAMESPACE_BACKUPS_MAX)),
-            target_calls: Arc::new(Turns::per_user(CALLS_PER_MOVE_MAX)),
+            backup_slots: Arc::new(KeyedLimiter::new(NODE_BACKUPS_MAX, NAMESPACE_BACKUPS_MAX)),
+            target_calls: Arc::new(KeyedLimiter::per_key(CALLS_PER_MOVE_MAX)),
             readers: readers::Readers::default(),
             restore_readers: readers::Readers::default(),
             shutdown,

@@ -12,8 +12,8 @@ use gantry_pki::Peer;
 use gantry_proto::api::Chunk;
 use gantry_proto::internal::pull_volume_request::Piece;
 use gantry_proto::internal::{DescribeMoveReply, DescribeMoveRequest, MovedVolume, PullVolumeRequest};
+use gantry_rpc::keyed_limiter::{KeyedLimiter, KeyedPermit};
 use gantry_rpc::task;
-use gantry_rpc::turns::{Turn, Turns};
 use gantry_volume_sync::{Control, Pass, SendOptions};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -199,7 +199,7 @@ impl Moves {
     }
 
     /// Like [`Self::admit`], and waits for one of the move's turns.
-    async fn admit_in_turn(&self, access: &Access) -> Result<(MoveAssignment, Turn), ApiError> {
+    async fn admit_in_turn(&self, access: &Access) -> Result<(MoveAssignment, KeyedPermit), ApiError> {
         in_turn(&self.target_calls, access.id, || self.admit(access)).await
     }
 
@@ -315,12 +315,12 @@ pub(super) fn denied(id: MoveId, reason: &str) -> ApiError {
 }
 
 /// Waits for a turn of a move. It admits the call before, so that only the target queues, and after, because the phase may change.
-async fn in_turn<T, F>(turns: &Turns, id: MoveId, admit: impl Fn() -> F) -> Result<(T, Turn), ApiError>
+async fn in_turn<T, F>(limiter: &KeyedLimiter, id: MoveId, admit: impl Fn() -> F) -> Result<(T, KeyedPermit), ApiError>
 where
     F: Future<Output = Result<T, ApiError>>,
 {
     admit().await?;
-    let turn = turns.acquire(&id.to_string()).await;
+    let turn = limiter.acquire(&id.to_string()).await;
     Ok((admit().await?, turn))
 }
 
@@ -331,7 +331,7 @@ mod tests {
     use futures::FutureExt;
     use gantry_model::{ApiError, MoveId};
 
-    use super::{Turns, denied, in_turn};
+    use super::{KeyedLimiter, denied, in_turn};
     use crate::moves::CALLS_PER_MOVE_MAX;
 
     fn allow() -> Ready<Result<(), ApiError>> {
@@ -344,11 +344,14 @@ mod tests {
 
     #[test]
     fn only_the_third_call_of_the_same_target_waits() {
-        let turns = Turns::per_user(CALLS_PER_MOVE_MAX);
-        let calls = [1, 1, 1, 2].map(|id| in_turn(&turns, MoveId(id), allow).now_or_never());
+        let limiter = KeyedLimiter::per_key(CALLS_PER_MOVE_MAX);
+        let calls = [1, 1, 1, 2].map(|id| in_turn(&limiter, MoveId(id), allow).now_or_never());
         assert_eq!(calls.each_ref().map(Option::is_some), [true, true, false, true]);
-        assert!(matches!(in_turn(&turns, MoveId(1), deny).now_or_never(), Some(Err(_))));
+        assert!(matches!(
+            in_turn(&limiter, MoveId(1), deny).now_or_never(),
+            Some(Err(_))
+        ));
         drop(calls);
-        assert!(in_turn(&turns, MoveId(1), allow).now_or_never().is_some());
+        assert!(in_turn(&limiter, MoveId(1), allow).now_or_never().is_some());
     }
 }

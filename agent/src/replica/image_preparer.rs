@@ -12,8 +12,8 @@ use gantry_model::object::{ImageRequest, PREPARED_IMAGES_MAX, PreparationState, 
 use gantry_model::spec::ContainerSpec;
 use gantry_model::volume_move::MovePhase;
 use gantry_model::{DurationMs, Name};
+use gantry_rpc::keyed_limiter::KeyedLimiter;
 use gantry_rpc::task::JoinSetExt;
-use gantry_rpc::turns::Turns;
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::drivers::ImageProgress;
@@ -36,7 +36,7 @@ const ATTEMPTS_BEFORE_FAILURE: u32 = 4;
 pub(super) struct ImagePreparer {
     requested: BTreeMap<(Name, String), (ImageRequest, AbortHandle)>,
     tasks: JoinSet<()>,
-    permits: Arc<Turns>,
+    permits: Arc<KeyedLimiter>,
 }
 
 impl ImagePreparer {
@@ -44,7 +44,7 @@ impl ImagePreparer {
         Self {
             requested: BTreeMap::new(),
             tasks: JoinSet::new(),
-            permits: Arc::new(Turns::new(PARALLEL_MAX, NAMESPACE_PARALLEL_MAX)),
+            permits: Arc::new(KeyedLimiter::new(PARALLEL_MAX, NAMESPACE_PARALLEL_MAX)),
         }
     }
 
@@ -98,7 +98,7 @@ fn key_of(request: &ImageRequest) -> (Name, String) {
 }
 
 /// Tries until the image is ready.
-async fn prepare(shared: Arc<Shared>, request: ImageRequest, permits: Arc<Turns>) {
+async fn prepare(shared: Arc<Shared>, request: ImageRequest, permits: Arc<KeyedLimiter>) {
     let mut delay = RETRY_DELAY_FIRST;
     let mut attempts = 0;
     while let Err(failure) = fetch_with_reports(&shared, &request, &permits).await {
@@ -124,7 +124,7 @@ fn progress(shared: &Shared, request: &ImageRequest) -> Option<ImageProgress> {
     shared.drivers.images.progress(request.digest.parse().ok()?)
 }
 
-async fn fetch_with_reports(shared: &Shared, request: &ImageRequest, permits: &Turns) -> Result<(), Failure> {
+async fn fetch_with_reports(shared: &Shared, request: &ImageRequest, permits: &KeyedLimiter) -> Result<(), Failure> {
     let started_at = shared.clock.now();
     let mut fetching = std::pin::pin!(fetch(shared, request, permits));
     loop {
@@ -140,7 +140,7 @@ async fn fetch_with_reports(shared: &Shared, request: &ImageRequest, permits: &T
     }
 }
 
-async fn fetch(shared: &Shared, request: &ImageRequest, permits: &Turns) -> Result<(), Failure> {
+async fn fetch(shared: &Shared, request: &ImageRequest, permits: &KeyedLimiter) -> Result<(), Failure> {
     let container = ContainerSpec {
         image: request.image.clone(),
         image_digest: Some(request.digest.clone()),

@@ -19,7 +19,7 @@ mod peer_builds;
 mod pending_tunnels;
 mod receivers;
 pub mod retries;
-mod signature_turns;
+mod signature_limiter;
 mod task_statuses;
 pub mod term;
 pub mod watch_engine;
@@ -128,7 +128,7 @@ pub struct Components {
     /// The nodes that are receiving blobs.
     pub receivers: Receivers,
     /// The searches for image signatures.
-    pub signature_turns: signature_turns::SignatureTurns,
+    pub signature_limiter: signature_limiter::SignatureLimiter,
     /// The comparisons of the servers' states.
     pub comparisons: Comparisons,
     /// The keys of the issuers of ID tokens.

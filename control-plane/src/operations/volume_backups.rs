@@ -13,8 +13,8 @@ use gantry_model::{ApiError, ErrorCode, MoveId, Name, Timestamp};
 use gantry_proto::api;
 use gantry_proto::internal::{RestoredVolume, VolumeRepository};
 use gantry_reconcile::moves::MoveGroup;
+use gantry_rpc::keyed_limiter::KeyedLimiter;
 use gantry_rpc::task;
-use gantry_rpc::turns::Turns;
 use gantry_scheduler::Tenant;
 use gantry_state::State;
 use tokio::task::JoinHandle;
@@ -51,10 +51,10 @@ async fn await_csi_records(context: &Context, namespace: &str, volume: &str) {
     }
 }
 
-/// Serves `Cluster.BackUpVolume`. `turns` has one for each volume.
+/// Serves `Cluster.BackUpVolume`. `limiter` has one permit for each volume.
 pub async fn back_up(
     context: &Arc<Context>,
-    turns: &Turns,
+    limiter: &KeyedLimiter,
     request: &api::VolumeBackupRequest,
 ) -> Result<api::VolumeBackupReply, ApiError> {
     await_csi_records(context, &request.namespace, &request.volume).await;
@@ -78,7 +78,7 @@ pub async fn back_up(
     };
     let volume = key.clone();
     let backup = async move { volume_backups::back_up(&context, &key, options).await };
-    let task = start_in_turn(turns, &volume, backup).await?;
+    let task = start_in_turn(limiter, &volume, backup).await?;
     let interrupted = |_| ApiError::unavailable(object, "the server stopped waiting for the backup");
     let reply = task.await.map_err(interrupted)??;
     Ok(api::VolumeBackupReply {
@@ -91,11 +91,11 @@ pub async fn back_up(
 /// Starts a backup after the volume's earlier ones. It continues if the caller disconnects, so that its outcome is recorded, and keeps
 /// the turn and its part of the caller's share until it ends.
 async fn start_in_turn<T: Send + 'static>(
-    turns: &Turns,
+    limiter: &KeyedLimiter,
     volume: &str,
     backup: impl Future<Output = T> + Send + 'static,
 ) -> Result<JoinHandle<T>, ApiError> {
-    let turn = turns.acquire(volume).await;
+    let turn = limiter.acquire(volume).await;
     let memory = Call::current_share().reserve(BACKUP_BYTES)?;
     Ok(task::spawn(async move {
         let _held = (turn, memory);
@@ -255,9 +255,9 @@ mod tests {
 
     #[tokio::test]
     async fn cancelled_calls_leave_one_backup_per_volume() {
-        let turns = Turns::per_user(1);
+        let limiter = KeyedLimiter::per_key(1);
         let is_started = |volume: &str| {
-            let starting = start_in_turn(&turns, volume, std::future::pending::<()>());
+            let starting = start_in_turn(&limiter, volume, std::future::pending::<()>());
             starting.now_or_never().is_some()
         };
         assert_eq!((0..100).filter(|_| is_started("stalled")).count(), 1);

@@ -168,7 +168,7 @@ async fn serve(config: ServerConfig, keys: Keyring, shutdown: &CancellationToken
             watches: Default::default(),
             pending_tunnels: Default::default(),
             receivers: Default::default(),
-            signature_turns: Default::default(),
+            signature_limiter: Default::default(),
             comparisons: Default::default(),
             issuers: Default::default(),
             allows_device_flow: config.allows_device_flow,

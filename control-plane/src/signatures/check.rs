@@ -77,7 +77,7 @@ impl Check {
 
     async fn search_repositories(&mut self, context: &Context, state: &State, owner: &str) -> Result<(), ApiError> {
         let digest: Digest = gantry_proto::parse_id("digest", &self.subject.digest)?;
-        let _turn = context.signature_turns.0.acquire(owner).await;
+        let _turn = context.signature_limiter.0.acquire(owner).await;
         let mut references = self.subject.references.clone();
         for reference in &references {
             let source = ClusterSource {

@@ -8,24 +8,22 @@ use gantry_model::container::{FileChange, FileChangeKind};
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use gantry_proto::Convert;
 use gantry_proto::api::{self, Chunk, CopyFromRequest, CopyToInput, DiffContainerReply, Empty, copy_to_input};
+use gantry_rpc::keyed_limiter::KeyedPermit;
 use gantry_runtime::{ChangeKind, CopyError, CopyInOptions, Handle, PathStat};
 use tonic::Streaming;
 
 use super::super::chunks::{receive_bytes, send_bytes};
-use super::super::permits::Permit;
 use super::super::{NodeService, ResponseStream, Target, first_message, namespace_of, no_start};
 use crate::host::{ChunkReader, blocking, blocking_in_turn};
-
-/// Concurrent copies of one namespace. Each occupies a thread of the agent's blocking pool for as long as its client stalls.
-const COPIES_MAX: usize = 16;
+use crate::limits::NAMESPACE_COPIES_MAX;
 
 /// Counts a copy of a replica that is named with its namespace.
-fn admit(service: &NodeService, container: &str) -> Result<Option<Permit>, ApiError> {
+fn admit(service: &NodeService, container: &str) -> Result<Option<KeyedPermit>, ApiError> {
     let Some(namespace) = namespace_of(container) else {
         return Ok(None);
     };
-    service.copies.admit(namespace, COPIES_MAX).map(Some).ok_or_else(|| {
-        let reason = format!("its namespace already has {COPIES_MAX} copies in progress on this node");
+    service.copies.try_acquire(namespace).map(Some).ok_or_else(|| {
+        let reason = format!("its namespace already has {NAMESPACE_COPIES_MAX} copies in progress on this node");
         ApiError::exhausted(format!("replica {container}"), reason).hint("try again when one has ended")
     })
 }

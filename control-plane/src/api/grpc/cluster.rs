@@ -17,8 +17,8 @@ use gantry_proto::api::{
     ServiceReply, ServiceRequest, SetTagsRequest, UpdateClusterRequest, UpdateNodeRequest, UpdateServiceRequest,
 };
 use gantry_rpc::Caller;
+use gantry_rpc::keyed_limiter::KeyedLimiter;
 use gantry_rpc::status::from_error;
-use gantry_rpc::turns::Turns;
 use gantry_state::State;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -40,7 +40,7 @@ use crate::operations::{
 pub struct ClusterService {
     context: Arc<Context>,
     /// One requested backup per volume.
-    backups: Arc<Turns>,
+    backups: Arc<KeyedLimiter>,
 }
 
 impl ClusterService {
@@ -49,7 +49,7 @@ impl ClusterService {
     pub fn new(context: Arc<Context>) -> Self {
         Self {
             context,
-            backups: Arc::new(Turns::per_user(1)),
+            backups: Arc::new(KeyedLimiter::per_key(1)),
         }
     }
 

@@ -22,8 +22,8 @@ use gantry_compose::Source;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::manifests_server::Manifests;
 use gantry_proto::api::{self, ManifestReply, ManifestRequest};
+use gantry_rpc::keyed_limiter::KeyedLimiter;
 use gantry_rpc::task;
-use gantry_rpc::turns::Turns;
 use tokio::task::JoinError;
 use tokio::time::timeout;
 use tonic::Request;
@@ -53,7 +53,7 @@ const REQUESTS_TIMEOUT: Duration = Duration::from_secs(120);
 pub struct ManifestsService {
     api: Router,
     trial_program: Option<Arc<Path>>,
-    turns: Turns,
+    limiter: KeyedLimiter,
 }
 
 /// How far a manifest is taken.
@@ -77,7 +77,7 @@ impl ManifestsService {
         Self {
             api,
             trial_program: trial_program.map(Arc::from),
-            turns: Turns::new(RUNNING_MAX, RUNNING_PER_USER_MAX),
+            limiter: KeyedLimiter::new(RUNNING_MAX, RUNNING_PER_USER_MAX),
         }
     }
 
@@ -113,7 +113,7 @@ impl ManifestsService {
     /// Runs the work when it is the caller's turn.
     async fn in_turn<T: Send + 'static>(&self, work: BoxFuture<'static, Result<T, ApiError>>) -> Result<T, ApiError> {
         let call = Call::required()?;
-        let Ok(turn) = timeout(WAIT_TIMEOUT, self.turns.acquire(&call.authenticated)).await else {
+        let Ok(turn) = timeout(WAIT_TIMEOUT, self.limiter.acquire(&call.authenticated)).await else {
             let error = ApiError::unavailable("server", "is busy with other manifests");
             return Err(error.hint("try again"));
         };

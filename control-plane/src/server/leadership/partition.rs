@@ -119,7 +119,7 @@ impl Server {
         let components = Components {
             pending_tunnels: Default::default(),
             receivers: Default::default(),
-            signature_turns: Default::default(),
+            signature_limiter: Default::default(),
             comparisons: Default::default(),
             issuers: Default::default(),
             allows_device_flow: false,

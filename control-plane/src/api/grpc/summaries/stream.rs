@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use gantry_model::{ApiError, DurationMs};
 use gantry_proto::api::{self, ClusterStatusReply, Freshness};
+use gantry_rpc::keyed_limiter::KeyedLimiter;
 use gantry_rpc::status::from_error;
 use gantry_rpc::task;
-use gantry_rpc::turns::Turns;
 use tokio::sync::Mutex;
 use tokio::task::JoinError;
 use tonic::{Response, Status};
@@ -77,7 +77,7 @@ pub struct Streams {
     pub context: Arc<Context>,
     index: Arc<Mutex<Index>>,
     /// Users take turns at the index, however many streams each has.
-    computations: Arc<Turns>,
+    computations: Arc<KeyedLimiter>,
 }
 
 type Query<T> = Arc<dyn Fn(&Reader<'_>) -> Result<T, ApiError> + Send + Sync>;
@@ -102,7 +102,7 @@ impl Streams {
         Self {
             context,
             index: Arc::default(),
-            computations: Arc::new(Turns::per_user(1)),
+            computations: Arc::new(KeyedLimiter::per_key(1)),
         }
     }
 

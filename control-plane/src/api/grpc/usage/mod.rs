@@ -18,7 +18,7 @@ use gantry_proto::api::{
     TrafficHistoryRequest, UsageAxis,
 };
 use gantry_proto::internal::UsageQuery;
-use gantry_rpc::turns::Turns;
+use gantry_rpc::keyed_limiter::KeyedLimiter;
 use prost::Message;
 use tokio::sync::OnceCell;
 use tonic::Request;
@@ -65,7 +65,7 @@ type Shared<T> = Arc<OnceCell<(T, Timestamp)>>;
 pub struct UsageService {
     context: Arc<Context>,
     agents: Agents,
-    collections: Turns,
+    collections: KeyedLimiter,
     /// By the encoded request.
     resources: Expiring<Vec<u8>, Shared<ResourceHistory>>,
     traffic: Expiring<Vec<u8>, Shared<TrafficHistory>>,
@@ -78,7 +78,7 @@ impl UsageService {
     pub fn new(context: Arc<Context>) -> Self {
         Self {
             agents: Agents::new(context.clone()),
-            collections: Turns::new(COLLECTIONS_MAX, COLLECTIONS_PER_USER_MAX),
+            collections: KeyedLimiter::new(COLLECTIONS_MAX, COLLECTIONS_PER_USER_MAX),
             resources: Expiring::new(REPLIES_MAX),
             traffic: Expiring::new(REPLIES_MAX),
             nodes: Expiring::new(4 * NODES_MAX),

@@ -19,17 +19,17 @@ use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_scheduler::{BudgetStatus, Disruption, Disruptions, Request, Stop, Tenant, eligible};
 use gantry_state::{Key, NewEvent, Object, Op, Precondition};
 
-use crate::by_slot::ReplicasBySlot;
-use crate::desired::was_scaled_in;
-use crate::initializer::{Initialization, initialization};
 use crate::name_allocator::NameAllocator;
 use crate::plan::{HISTORY_PER_SLOT, ServicePlan, View};
-use crate::resource_quotas::{Allowance, Refusal, check_required, lock_quota};
-use crate::revisions::{LABEL_FOREIGN, runnable_revisions};
-use crate::{
-    budget, copies, depends, exclusive, pod_claims, predecessor, scheduling_gates, sleep, strategy, volumes,
-    writable_layers,
-};
+use crate::quotas::resource_quotas::{Allowance, Refusal, check_required, lock_quota};
+use crate::requirements::by_slot::ReplicasBySlot;
+use crate::requirements::desired::was_scaled_in;
+use crate::requirements::initializer::{Initialization, initialization};
+use crate::requirements::revisions::{LABEL_FOREIGN, runnable_revisions};
+use crate::requirements::{budget, depends, exclusive, predecessor, strategy};
+use crate::scaling::sleep;
+use crate::scheduling_gates;
+use crate::storage::{copies, pod_claims, volumes, writable_layers};
 
 /// Interval between checks of a disputed volume. A report of any node may end the dispute.
 const DISPUTE_POLL_INTERVAL: DurationMs = DurationMs::secs(1);
@@ -405,7 +405,10 @@ impl<'a> PlanBuilder<'a> {
         // Other nodes may not have learned yet that a shutdown has made the replica unready.
         let is_leaving = replica.is_active() && replica.observed.is_interrupted_by_shutdown();
         // A replica that is unhealthy is in the routes while no other is ready.
-        if replica.is_endpoint() || is_leaving || crate::unhealthy::is_kept_unhealthy(self.view.state, replica) {
+        if replica.is_endpoint()
+            || is_leaving
+            || crate::requirements::unhealthy::is_kept_unhealthy(self.view.state, replica)
+        {
             self.set_desired(replica, stop, Desired::Drain, reason);
         } else {
             self.terminate(replica, reason, disposition);
@@ -636,7 +639,7 @@ impl<'a> PlanBuilder<'a> {
         if volumes_on.is_empty() {
             let previous = replica.extra.predecessors.first();
             let home = previous.and_then(|id| self.view.state.replica(*id)?.node);
-            let home = crate::csi_placement::preferred_node(self.view.state, spec, replica).or(home);
+            let home = crate::storage::csi_placement::preferred_node(self.view.state, spec, replica).or(home);
             volumes_on.extend(home.filter(|node| !avoid.contains(node)));
         }
         let request = Request {

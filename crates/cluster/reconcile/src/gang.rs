@@ -24,9 +24,9 @@ use gantry_model::{DurationMs, ReplicaId, ServiceId, Timestamp, plural};
 use gantry_scheduler::{Decision, Disruptions, GangRoom, Request, RoomMeans, SchedulerCache};
 use gantry_state::{Key, Op, Precondition, State};
 
-use crate::gang_slots::GangSlots;
 use crate::plan::View;
-use crate::resource_quotas::Allowance;
+use crate::quotas::resource_quotas::Allowance;
+use crate::requirements::gang_slots::GangSlots;
 use crate::service::reconcile;
 
 /// How long gangs wait for their lost replicas before one is stopped for another. A shorter time would restart it for the

@@ -7,13 +7,13 @@ use gantry_scheduler::{Disruptions, Request};
 use gantry_state::{Op, State};
 
 use crate::builder::PlanBuilder;
-use crate::by_slot::ReplicasBySlot;
-use crate::desired::wanted;
 use crate::plan::{NoAcks, ServicePlan, View};
-use crate::{
-    adoption, cron, delete, drain, eviction, exposure, fence, job, orphans, placement_status, preparation, reap,
-    replicated, scheduling_gates, stage, suspend,
-};
+use crate::requirements::by_slot::ReplicasBySlot;
+use crate::requirements::desired::wanted;
+use crate::rollouts::exposure;
+use crate::scheduling_gates;
+use crate::slots::{drain, eviction, fence, placement_status, preparation, reap, stage};
+use crate::workloads::{adoption, cron, delete, job, orphans, replicated, suspend};
 
 /// Interval at which a service that takes part in an adoption is checked again.
 const ADOPTION_RECHECK_INTERVAL: DurationMs = DurationMs::secs(1);
@@ -46,7 +46,7 @@ pub fn reconcile_in_pass(
         return builder.finish_plan();
     }
     // Replicas on removed nodes are first marked lost. The next plan replaces them.
-    if placement_status::mark_lost(&mut builder) || crate::fence::give_up_for_failover(&mut builder) {
+    if placement_status::mark_lost(&mut builder) || crate::slots::fence::give_up_for_failover(&mut builder) {
         builder.requeue_at(view.now);
         return builder.finish_plan();
     }
@@ -68,7 +68,7 @@ pub fn reconcile_in_pass(
         exposure::release_networks(&mut builder);
         return builder.finish_plan();
     }
-    if !service.is_orphan() && crate::renumber::keep_best(&mut builder, &wanted) {
+    if !service.is_orphan() && crate::workloads::renumber::keep_best(&mut builder, &wanted) {
         return builder.finish_plan();
     }
     suspend::stop_slots(&mut builder, &wanted);

@@ -6,9 +6,9 @@ use gantry_model::object::{Replica, Slot, StopCause};
 use gantry_model::spec::{Replacement, RolloutEngine};
 
 use super::Step;
-use crate::budget::serves;
-use crate::desired::wanted;
-use crate::strategy::engine_of;
+use crate::requirements::budget::serves;
+use crate::requirements::desired::wanted;
+use crate::requirements::strategy::engine_of;
 
 pub(super) fn check(step: &Step<'_>) -> Option<String> {
     let rollout = step.service.rollout.as_deref().filter(|rollout| rollout.is_running())?;

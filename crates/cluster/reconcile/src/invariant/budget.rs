@@ -7,8 +7,8 @@ use gantry_model::spec::{Amount, Replacement, SharedBudget};
 use gantry_scheduler::{Disruptions, is_available};
 
 use super::Step;
-use crate::budget::stops_first;
-use crate::desired::wanted;
+use crate::requirements::budget::stops_first;
+use crate::requirements::desired::wanted;
 
 pub(super) fn check(step: &Step<'_>) -> Option<String> {
     let spec = &step.service.spec;

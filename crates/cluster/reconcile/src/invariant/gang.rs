@@ -3,7 +3,7 @@
 use gantry_model::object::Service;
 
 use super::Step;
-use crate::gang_slots::GangSlots;
+use crate::requirements::gang_slots::GangSlots;
 
 pub(super) fn check(step: &Step<'_>) -> Option<String> {
     let gang = step.service.gang()?;

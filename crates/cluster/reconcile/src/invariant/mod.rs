@@ -73,7 +73,7 @@ impl<'a> Step<'a> {
     /// Returns the service's serving slots in `state`.
     fn serving(&self, state: &State) -> BTreeSet<Slot> {
         let own = state.replicas_of(self.service.id);
-        own.filter(|replica| crate::budget::serves(state, replica))
+        own.filter(|replica| crate::requirements::budget::serves(state, replica))
             .map(|replica| replica.slot)
             .collect()
     }

@@ -1,7 +1,7 @@
 //! A new replica has a revision that counts for Pod Security and quotas.
 
 use super::Step;
-use crate::revisions::runnable_revisions;
+use crate::requirements::revisions::runnable_revisions;
 
 pub(super) fn check(step: &Step<'_>) -> Option<String> {
     let service = step.before.service(step.service.id)?;

@@ -1,0 +1,114 @@
+//! Stages of canary and blue-green rollouts: how many replicas may be new, which receive traffic, and when promotion is
+//! required.
+//!
+//! A canary stage limits how many slots run the new revision; traffic is proportional to replicas. The single stage of
+//! a blue-green rollout runs a new replica alongside every old one. The new replicas are *held*: they do not become
+//! endpoints until all are ready and the stage is over.
+//!
+//! **Invariant:** a replica is held only while its rollout is in the stage that holds it.
+
+use gantry_model::event::EventKind;
+use gantry_model::object::{Replica, Rollout, RolloutKind, Slot};
+use gantry_model::spec::UpdateConfig;
+use gantry_state::Op;
+
+use crate::builder::PlanBuilder;
+use crate::requirements::strategy::{describe, holds};
+use crate::slots::progress::SlotProgress;
+
+/// Returns how many more slots the current stage may replace.
+pub(crate) fn remaining_quota(rollout: &Rollout, config: &UpdateConfig, slots: &[(Slot, SlotProgress)]) -> usize {
+    let waiting = slots
+        .iter()
+        .filter(|(_, progress)| matches!(progress, SlotProgress::Waiting { .. }))
+        .count();
+    let replaced = slots.len() - waiting;
+    config
+        .strategy
+        .share(rollout.stage, slots.len())
+        .saturating_sub(replaced)
+}
+
+/// Returns the vacant slots in excess of the stage's quota of new replicas, as after a scale-out or after their old
+/// replica was stopped for another reason. They are filled with the old revision and replaced later.
+pub(crate) fn over_quota(
+    builder: &PlanBuilder<'_>,
+    rollout: &Rollout,
+    config: &UpdateConfig,
+    slots: &[(Slot, SlotProgress)],
+) -> Vec<Slot> {
+    let is_new = |replica: &&Replica| {
+        replica.revision == rollout.to && (replica.is_active() || replica.created_at >= rollout.started_at)
+    };
+    let is_vacant = |(slot, progress): &&(Slot, SlotProgress)| match progress {
+        SlotProgress::Fresh => true,
+        SlotProgress::InFlight => !builder.slot(*slot).iter().any(is_new),
+        SlotProgress::Waiting { .. } | SlotProgress::Held | SlotProgress::Settled => false,
+    };
+    let (vacant, filled): (Vec<_>, Vec<_>) = slots.iter().partition(is_vacant);
+    let new = filled
+        .iter()
+        .filter(|(_, progress)| !matches!(progress, SlotProgress::Waiting { .. }))
+        .count();
+    let remaining_quota = config.strategy.share(rollout.stage, slots.len()).saturating_sub(new);
+    vacant.iter().skip(remaining_quota).map(|(slot, _)| *slot).collect()
+}
+
+/// Holds a settled stage or advances to the next. Returns false if no stage is left.
+pub(crate) fn hold(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout, config: &UpdateConfig) -> bool {
+    let Some(hold) = config.strategy.hold(rollout.stage) else {
+        return false;
+    };
+    let now = builder.view.now;
+    if rollout.stage_reached_at.is_none() {
+        builder.record(EventKind::RolloutStage, describe(rollout, config, hold));
+    }
+    let reached = *rollout.stage_reached_at.get_or_insert(now);
+    let Some(hold) = hold else { return true };
+    let due = builder.view.deadline(reached, hold.max(config.monitor));
+    if due > now {
+        builder.requeue_at(due);
+    } else {
+        rollout.stage += 1;
+        rollout.stage_reached_at = None;
+        builder.requeue_at(now);
+    }
+    true
+}
+
+/// Returns the revision that must keep serving while `green` is held for a promotion or a timer. Returns `None` while
+/// green replicas are still starting, since they need the capacity more and have a deadline.
+pub(crate) fn blue_revision(builder: &PlanBuilder<'_>, green: u32) -> Option<u32> {
+    let rollout = builder.service.rollout.as_deref()?;
+    let is_idle = rollout.stage_reached_at.is_some() || !rollout.is_running();
+    (holds(builder.service, green) && is_idle && builder.is_runnable(rollout.from)).then_some(rollout.from)
+}
+
+/// Whether this is a blue replica created after its slot's green one, which has since taken over. If its record were
+/// retained, the slot would appear to have run that revision last.
+pub(crate) fn was_temporary_blue(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
+    let update = builder
+        .service
+        .rollout
+        .as_deref()
+        .filter(|rollout| rollout.kind == RolloutKind::Update);
+    update.is_some_and(|update| {
+        let took_over = |other: &&Replica| {
+            other.revision == update.to && other.is_endpoint() && other.created_at < replica.created_at
+        };
+        update.from != update.to && replica.revision == update.from && builder.slot(replica.slot).iter().any(took_over)
+    })
+}
+
+/// Enables traffic for replicas that are no longer held.
+pub(crate) fn enable_traffic(builder: &mut PlanBuilder<'_>) {
+    let service = builder.service;
+    let free = |replica: &&Replica| replica.held && replica.is_active() && !holds(service, replica.revision);
+    let replicas: Vec<&Replica> = builder.replicas().filter(free).collect();
+    for replica in replicas {
+        // A superseded revision never receives traffic.
+        if replica.revision == service.revision {
+            builder.push(Op::EnableTraffic { replica: replica.id });
+        }
+    }
+}

@@ -4,6 +4,9 @@
 //! inputs have changed, and the caller then retries on a newer view.
 //! Out of scope: what the leader does without a request (`tasks`, `volumes`, `moves`).
 //!
+//! Each module uses only earlier ones: `networking`, `storage`, `specs`, `metadata`, `versions`, `operations`, `removal`, `projects`,
+//! [`resources`], and [`policy`], which checks the finished transaction.
+//!
 //! ```
 //! use gantry_env::Seeded;
 //! use gantry_leader::admission::resources;
@@ -24,57 +27,20 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-pub mod addresses;
-mod apply;
-mod consolidation;
-mod cron;
-pub(crate) mod data;
-pub(crate) mod deletion;
-mod diff;
-pub mod empty_volumes;
-mod external;
-pub(crate) mod followed;
-pub mod frontends;
-pub mod hosts;
-pub(crate) mod images;
-pub mod in_place;
-mod left_volumes;
-pub mod leftovers;
-mod lifecycle;
-mod network_policies;
-pub mod networks;
-mod operate;
-pub mod owners;
+mod metadata;
+mod networking;
+mod operations;
 pub mod policy;
-pub mod pools;
-mod port_handover;
-pub mod project_rollback;
-pub mod releases;
-mod reload;
-pub mod replicas;
+mod projects;
+mod removal;
 pub mod resources;
-mod rollout;
-mod server_fields;
-pub(crate) mod services;
-mod single;
-pub mod suspend;
-pub(crate) mod update_cause;
-mod validate;
-pub mod volume_adoption;
-pub mod volume_deletion;
-pub mod volume_moves;
-mod volume_policies;
-pub(crate) mod volumes;
-mod workload;
+mod specs;
+mod storage;
+mod versions;
 
 use std::collections::BTreeMap;
 
 pub use crate::writes::unchanged;
-pub use apply::{apply, apply_request, apply_workload};
-pub use consolidation::end_move_backoffs;
-pub use cron::{CronAction, control_cron};
-pub use deletion::{DeleteScope, delete, delete_and_forget_directories};
-pub use external::lacks_volume;
 use gantry_env::Env;
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
@@ -82,10 +48,26 @@ use gantry_model::object::Service;
 use gantry_model::{ChangeDetail, Name, ObjectRef, Timestamp, Warning};
 use gantry_reconcile::claims::{AddressAllocator, RouteAllocator, unclaimed};
 use gantry_state::{Key, NewEvent, Op, Precondition, State, Transaction};
-pub use images::require_project_files;
-pub use operate::{ServiceEdit, edit_service, rollback, scale, scale_until_apply};
-pub use rollout::{RolloutAction, rollout_action};
-pub use single::{application_of, data_references};
+pub use metadata::{owners, replicas};
+pub use networking::{addresses, frontends, hosts, networks, pools};
+pub use operations::consolidation::end_move_backoffs;
+pub use operations::cron::{CronAction, control_cron};
+pub use operations::operate::{ServiceEdit, edit_service, rollback, scale, scale_until_apply};
+pub use operations::rollout::{RolloutAction, rollout_action};
+pub use operations::{in_place, suspend};
+pub use projects::apply::{apply, apply_request, apply_workload};
+pub use projects::external::lacks_volume;
+pub use projects::project_rollback;
+pub use projects::single::{application_of, data_references};
+pub(crate) use removal::deletion;
+pub use removal::deletion::{DeleteScope, delete, delete_and_forget_directories};
+pub use removal::{leftovers, volume_deletion};
+pub use specs::images::require_project_files;
+pub(crate) use specs::{followed, images, services, update_cause};
+pub(crate) use storage::volumes;
+pub use storage::{empty_volumes, volume_adoption, volume_moves};
+pub(crate) use versions::data;
+pub use versions::releases;
 
 /// The change to one service, config or secret.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -13,10 +13,12 @@ use gantry_model::{ApiError, ByteSize, ErrorCode, Name, Timestamp, TokenId, Uid}
 use gantry_reconcile::claims::unclaimed;
 use gantry_state::{Claimant, Key, Object, Op, Precondition, State, Transaction};
 
-use super::lifecycle::{deletion, succeeding};
-use super::{
-    TransactionBuilder, addresses, data, frontends, network_policies, networks, owners, unchanged, volume_deletion,
-};
+use super::metadata::lifecycle::{deletion, succeeding};
+use super::metadata::owners;
+use super::networking::{addresses, frontends, network_policies, networks};
+use super::removal::volume_deletion;
+use super::versions::data;
+use super::{TransactionBuilder, unchanged};
 
 /// Maximum number of cluster-scoped resources of one kind, and of generic resources or routes in a namespace.
 const CLUSTER_RESOURCES_MAX: usize = 10_000;

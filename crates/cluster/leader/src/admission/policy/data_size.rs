@@ -7,7 +7,8 @@ use gantry_model::resource::{Kind, Resource, entries_size};
 use gantry_model::{ApiError, ByteSize, DataId, Name};
 use gantry_state::{Key, Op, State};
 
-use crate::admission::{data, resources};
+use crate::admission::resources;
+use crate::admission::versions::data;
 
 /// Maximum total size of the stored versions of a namespace's configs and secrets, which every server keeps in memory.
 const DATA_BYTES_MAX: u64 = 64 << 20;

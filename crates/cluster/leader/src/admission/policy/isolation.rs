@@ -14,7 +14,7 @@ use gantry_model::{ApiError, Name};
 use gantry_state::{Claimant, Object, Op, Source, State};
 
 use super::preview_hosts::preview_hosts;
-use crate::admission::hosts;
+use crate::admission::networking::hosts;
 
 /// A host or a port that a namespace must have been given.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]

@@ -22,7 +22,7 @@ use gantry_model::spec::{Delivery, MountKind, ServiceSpec, VOLUME_SLOT};
 use gantry_reconcile::live_specs;
 use gantry_state::{Claimant, State};
 
-use crate::admission::leftovers;
+use crate::admission::removal::leftovers;
 
 /// Returns a volume's name on the node; `None` for an anonymous volume.
 pub(super) fn volume_name(namespace: &Name, key: Option<&Name>, node_name: Option<&str>) -> Option<String> {

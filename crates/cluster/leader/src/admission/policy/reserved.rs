@@ -21,7 +21,7 @@ use gantry_reconcile::claims::AddressAllocator;
 use gantry_state::{Claimant, Source, State};
 
 use super::{isolation, ownership};
-use crate::admission::hosts;
+use crate::admission::networking::hosts;
 
 /// The first port that a process can bind without privileges.
 const UNPRIVILEGED_PORT_MIN: u16 = 1024;

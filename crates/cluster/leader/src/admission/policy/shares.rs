@@ -15,7 +15,7 @@ use gantry_model::{ApiError, Name};
 use gantry_state::{Claim, Claimant, Key, State};
 
 use super::level::{is_privileged, namespace_key};
-use crate::admission::addresses::TARGET_PORTS;
+use crate::admission::networking::addresses::TARGET_PORTS;
 
 /// A namespace may take one of this many parts of a pool.
 const PARTS: u64 = 4;

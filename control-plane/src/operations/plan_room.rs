@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_auth::{Scope, resource, verb};
 use gantry_model::{NodeId, ReplicaId, Timestamp};
 use gantry_proto::api::PlannedMove;
-use gantry_scheduler::{Disruptions, Move, Request, SchedulerCache, StoredResidents};
+use gantry_scheduler::{Disruptions, PlannedRelocation, Request, SchedulerCache, StoredResidents};
 use gantry_state::State;
 
 use super::explain::node_name;
@@ -45,7 +45,7 @@ pub(super) fn plan(state: &State, cache: &SchedulerCache, pending: &[&Request], 
         }
         let found = cache.plan_room(request, &mut residents, now);
         for planned in found.iter().flat_map(|found| &found.moves) {
-            if cache.assume_move(planned, now) {
+            if cache.assume_relocation(planned, now) {
                 room.moves.push(describe(state, planned));
             }
         }
@@ -62,7 +62,7 @@ pub(super) fn plan(state: &State, cache: &SchedulerCache, pending: &[&Request], 
 }
 
 /// Returns a move as the current caller may see it.
-pub(super) fn describe(state: &State, planned: &Move) -> PlannedMove {
+pub(super) fn describe(state: &State, planned: &PlannedRelocation) -> PlannedMove {
     let request = &planned.request;
     let scope = Scope::of(request.namespace.as_str());
     let is_visible = Call::current().is_some_and(|call| call.may(state, verb::LIST, resource::REPLICAS, scope));

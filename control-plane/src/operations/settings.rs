@@ -86,7 +86,7 @@ pub(super) async fn change(
         let ops = put
             .into_iter()
             .chain(events)
-            .chain(gantry_leader::admission::end_move_backoffs(state, &after));
+            .chain(gantry_leader::admission::end_relocation_backoffs(state, &after));
         let write = Transaction::new(context.env.now(), ops.collect());
         Ok((after, write.requiring(unchanged(state, Key::Cluster)).into()))
     };

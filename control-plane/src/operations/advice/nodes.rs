@@ -56,7 +56,7 @@ fn restrictions(state: &State, current: &NodesNeeded, advised: &NodesNeeded) -> 
     let reasons = current.plan.staying.values();
     let held = reasons
         .clone()
-        .filter(|reason| matches!(reason, StayReason::Immovable(..)))
+        .filter(|reason| matches!(reason, StayReason::NotRelocatable(..)))
         .count();
     let pending = state
         .replicas()

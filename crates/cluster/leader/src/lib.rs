@@ -7,7 +7,7 @@
 //! | `controller` | reconciles the stored state, one transaction at a time |
 //! | `tasks` | autoscaling, rebalancing, machine pools, image pulls, ACME certificates, garbage collection and the rotation of tunnel keys |
 //! | `follow` | updates the services that follow a tag, and rolls back failed updates |
-//! | `volumes`, `moves` | back up, delete, move and restore volumes, and keep their standby copies |
+//! | `volumes`, `volume_moves` | back up, delete, move and restore volumes, and keep their standby copies |
 //! | `attachments` | gives CSI volumes to nodes, and takes them back |
 //! | `nodes`, `session` | node liveness, registration and status reports |
 //! | `dispatch` | computes node assignments and tracks acknowledgements |
@@ -31,19 +31,18 @@ pub mod dispatch;
 pub mod follow;
 pub mod image_access;
 pub mod image_nodes;
-mod moves;
 mod nodes;
 pub mod refused_nodes;
 mod session;
 pub mod signatures;
 pub mod tasks;
+mod volume_moves;
 pub mod volumes;
 pub mod watchers;
 mod writes;
 
 pub use clocks::Clocks;
 pub use controller::{Controller, OutcomeUnknown, TermStatus, VolatileState};
-pub use moves::suspend_volumes;
 pub use nodes::{
     Leases, NodeInfo, Report, Withdrawal, concealed_message, duplicate, is_valid_name, register, register_all, report,
     rerun_warning,
@@ -51,4 +50,5 @@ pub use nodes::{
 pub use session::{Session, SessionUpdate};
 pub use tasks::autoscale::{AUTOSCALE_INTERVAL, MetricSample};
 pub use tasks::tunnel_keys::rotate_tunnels;
+pub use volume_moves::suspend_volumes;
 pub use writes::record_once;

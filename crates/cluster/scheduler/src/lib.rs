@@ -32,8 +32,6 @@ mod label_affinity;
 mod label_spread;
 mod load;
 mod matching;
-mod movable;
-mod moves;
 mod node_usage;
 mod nodes;
 mod nodes_needed;
@@ -43,6 +41,8 @@ mod place;
 mod preempt;
 mod queue;
 mod rebalance;
+mod relocatable;
+mod relocation;
 mod request;
 mod reservation;
 mod tenant;
@@ -62,18 +62,19 @@ pub use disruptions::{
 pub use explain::{NodeVerdict, explain_removed_directory};
 pub use gang::{GangRoom, RoomMeans};
 pub use matching::attribute;
-pub use movable::{
-    Immovable, POD_SHM_VOLUME, check_movable, check_service_movable, has_image_volume, is_stable, rebalance_policy,
-};
-pub use moves::{
-    ConsolidationOptions, ConsolidationPlan, Move, NoRoom, ROOM_MOVES_MAX, Resident, Residents, RoomPlan, StayReason,
-    StoredResidents, pace, preview_consolidation,
-};
 pub use nodes_needed::{NodesNeeded, nodes_needed};
 pub use packing::Backlog;
 pub use place::{Binding, Decision, ExplanationCache, PlacementReason, ScoringRule};
 pub use preempt::Preemption;
 pub use rebalance::RebalanceTarget;
+pub use relocatable::{
+    NotRelocatable, POD_SHM_VOLUME, check_relocatable, check_service_relocatable, has_image_volume, is_stable,
+    rebalance_policy,
+};
+pub use relocation::{
+    ConsolidationOptions, ConsolidationPlan, NoRoom, PlannedRelocation, ROOM_RELOCATIONS_MAX, Resident, Residents,
+    RoomPlan, StayReason, StoredResidents, pace, preview_consolidation,
+};
 pub use request::{AttachLimit, CsiDemand, Request, VolumeDemand};
 pub use tenant::{Exclusion, Tenant};
 pub use what_if::{Headroom, NodeRemovalImpact};

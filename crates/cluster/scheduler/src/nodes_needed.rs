@@ -8,7 +8,7 @@ use gantry_model::{NodeId, Timestamp};
 use gantry_state::State;
 
 use crate::cache::SchedulerCache;
-use crate::moves::{ConsolidationOptions, ConsolidationPlan, Resident, Residents, StoredResidents};
+use crate::relocation::{ConsolidationOptions, ConsolidationPlan, Resident, Residents, StoredResidents};
 
 /// The most replicas that are placed again. Each costs one scan of the nodes.
 const PLACEMENTS_MAX: usize = 2000;
@@ -45,8 +45,8 @@ impl Residents for Rescheduled<'_> {
         residents
     }
 
-    fn accepts_moves(&self, node: NodeId, now: Timestamp) -> bool {
-        self.stored.accepts_moves(node, now)
+    fn accepts_relocations(&self, node: NodeId, now: Timestamp) -> bool {
+        self.stored.accepts_relocations(node, now)
     }
 }
 
@@ -95,7 +95,7 @@ fn is_overcommitted(cache: &SchedulerCache, node: NodeId) -> bool {
 
 /// Moves a replica to the node that the scheduler selects. Without one, it keeps its allocation.
 fn place_again(cache: &mut SchedulerCache, resident: &Resident, now: Timestamp) -> Option<NodeId> {
-    let request = resident.successor.as_ref().filter(|_| resident.immovable.is_none())?;
+    let request = resident.successor.as_ref().filter(|_| resident.obstacle.is_none())?;
     let decision = cache.place(std::slice::from_ref(request), now).pop()?;
     decision.result.ok().map(|binding| binding.node)
 }

@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** admission is pure and reads one view of the state. Preconditions make the transaction fail if its
 //! inputs have changed, and the caller then retries on a newer view.
-//! Out of scope: what the leader does without a request (`tasks`, `volumes`, `moves`).
+//! Out of scope: what the leader does without a request (`tasks`, `volumes`, `volume_moves`).
 //!
 //! Each module uses only earlier ones: `networking`, `storage`, `specs`, `metadata`, `versions`, `operations`, `removal`, `projects`,
 //! [`resources`], and [`policy`], which checks the finished transaction.
@@ -50,7 +50,7 @@ use gantry_reconcile::claims::{AddressAllocator, RouteAllocator, unclaimed};
 use gantry_state::{Key, NewEvent, Op, Precondition, State, Transaction};
 pub use metadata::{owners, replicas};
 pub use networking::{addresses, frontends, hosts, networks, pools};
-pub use operations::consolidation::end_move_backoffs;
+pub use operations::consolidation::end_relocation_backoffs;
 pub use operations::cron::{CronAction, control_cron};
 pub use operations::operate::{ServiceEdit, edit_service, rollback, scale, scale_until_apply};
 pub use operations::rollout::{RolloutAction, rollout_action};

@@ -20,12 +20,12 @@ use super::op_effects::estimated_size;
 use crate::Clocks;
 use crate::attachments::Attacher;
 use crate::dispatch::runs_ingress;
-use crate::moves::Mover;
 use crate::tasks::autoscale::{Autoscaler, MetricSample};
 use crate::tasks::rebalance::{Rebalancer, TargetChecks};
 use crate::tasks::resize::Resizer;
 use crate::tasks::sleep::Sleeper;
 use crate::tasks::usage::UsageTracker;
+use crate::volume_moves::VolumeMover;
 
 /// Approximate maximum size of one decider's steps in a transaction. It finds the remaining ones again in a later turn.
 const STEP_BYTES_MAX: usize = 2 << 20;
@@ -109,7 +109,7 @@ pub(super) struct Deciders {
 
 /// The deciders themselves.
 struct List {
-    mover: Mover,
+    mover: VolumeMover,
     attacher: Attacher,
     sleeper: Sleeper,
     resizer: Resizer,
@@ -153,7 +153,7 @@ impl Deciders {
         autoscaler.resync(state);
         Self {
             list: List {
-                mover: Mover::begin(state),
+                mover: VolumeMover::begin(state),
                 attacher: Attacher::begin(state),
                 sleeper: Sleeper::begin(state),
                 resizer: Resizer::begin(state),
@@ -260,7 +260,7 @@ fn add_steps(steps: Vec<Step>, transaction: &mut Transaction) {
     }
 }
 
-impl Decider for Mover {
+impl Decider for VolumeMover {
     fn follow(&mut self, _: &State, change: &Change) {
         self.on_change(change);
     }

@@ -117,7 +117,7 @@ impl Work {
                     }
                     Object::Replica(replica) => self.note_replica(state, replica, change.revision),
                     Object::Volume(volume) => self.note_volume(state, volume, change),
-                    Object::VolumeMove(record) => self.note_move(state, record),
+                    Object::VolumeMove(record) => self.note_volume_move(state, record),
                     Object::CsiAttachment(attachment) => self.note_attachment(state, attachment),
                     Object::Resource(resource) => {
                         self.note_claim(state, change);
@@ -343,7 +343,7 @@ impl Work {
     }
 
     /// A move stops and holds back the users of its volumes, and global services leave a drained node after it.
-    fn note_move(&mut self, state: &State, record: &VolumeMove) {
+    fn note_volume_move(&mut self, state: &State, record: &VolumeMove) {
         for volume in record.keys.iter().filter_map(|key| state.volume(key)) {
             let last = state.service_named(&volume.user.namespace, &volume.user.name);
             self.dirty

@@ -1,6 +1,6 @@
 //! Tests of the controller, pass by pass.
 
-mod moves;
+mod relocations;
 
 use super::op_effects::service_record;
 use super::reports::REPORT_BYTES_MAX;

@@ -17,9 +17,9 @@ use gantry_state::{Claimant, Key, NewEvent, Op, Precondition, State, Transaction
 use super::duplicate::is_unconfirmed_move;
 use super::info::{NAME_BYTES_MAX, NodeInfo, is_valid_name};
 use super::{csi, declared, static_addresses};
-use crate::moves::adoption::compare_report;
 use crate::record_once;
 use crate::tasks::machines::pool_labels;
+use crate::volume_moves::adoption::compare_report;
 use crate::writes::unchanged;
 
 /// A batch of nodes registered in one transaction.

@@ -20,7 +20,7 @@ use gantry_model::spec::Rebalance;
 use gantry_model::{DurationMs, NodeId, ServiceId, Timestamp};
 use gantry_scheduler::pace::{RATE_WINDOW, rate_limit};
 use gantry_scheduler::{
-    RebalanceTarget, SchedulerCache, check_movable, check_service_movable, is_stable, rebalance_policy,
+    RebalanceTarget, SchedulerCache, check_relocatable, check_service_relocatable, is_stable, rebalance_policy,
 };
 use gantry_state::{Change, Object, Op, Precondition, State};
 
@@ -74,7 +74,7 @@ enum Finding<'a> {
     /// Check again later.
     Later,
     /// Move this replica.
-    Move {
+    Relocate {
         replica: &'a Replica,
         target: RebalanceTarget,
     },
@@ -171,7 +171,7 @@ impl Rebalancer {
     }
 
     /// Returns how many more moves may start in this round at the rate of a policy.
-    fn moves_left(&self, round: &Round<'_>, policy: Rebalance) -> usize {
+    fn relocations_left(&self, round: &Round<'_>, policy: Rebalance) -> usize {
         rate_limit(policy)
             .moves
             .saturating_sub(self.moves.len() + round.moved.len())
@@ -180,8 +180,8 @@ impl Rebalancer {
     /// Makes room for a pending replica. A user waits for that, so it has the highest rate.
     fn make_room(&mut self, round: &mut Round<'_>) {
         if self.room.has_work() {
-            let moves_max = self.moves_left(round, Rebalance::Aggressive);
-            self.room.decide(round, moves_max);
+            let relocations_max = self.relocations_left(round, Rebalance::Aggressive);
+            self.room.decide(round, relocations_max);
         }
     }
 
@@ -193,11 +193,11 @@ impl Rebalancer {
             true => Rebalance::Aggressive,
             false => Rebalance::Conservative,
         };
-        let moves_max = self.moves_left(round, policy);
+        let relocations_max = self.relocations_left(round, policy);
         if let Some(consolidator) = &mut self.consolidator
             && consolidator.has_work()
         {
-            consolidator.decide(round, moves_max, rate_limit(policy).settled);
+            consolidator.decide(round, relocations_max, rate_limit(policy).settled);
         }
     }
 
@@ -211,7 +211,7 @@ impl Rebalancer {
                 Finding::Settled => {
                     self.unchecked.remove(&id);
                 }
-                Finding::Move { replica, target } => {
+                Finding::Relocate { replica, target } => {
                     // Services that all react to the same load would overshoot together, and then move back.
                     let must_wait =
                         target.is_for_load && (!round.moved.is_empty() || is_load_changing(state, round.clocks.now));
@@ -238,20 +238,20 @@ impl Rebalancer {
         let state = round.state;
         let clocks = round.clocks;
         let mode = rebalance_policy(state, service);
-        if mode == Rebalance::Off || check_service_movable(state, service).is_err() {
+        if mode == Rebalance::Off || check_service_relocatable(state, service).is_err() {
             return Finding::Settled;
         }
         let too_early = clocks.monotonic.saturating_sub(self.arrived_at) < rate_limit(mode).settled;
-        if too_early || self.moves_left(round, mode) == 0 || !is_stable(state, service) {
+        if too_early || self.relocations_left(round, mode) == 0 || !is_stable(state, service) {
             return Finding::Later;
         }
-        for replica in move_candidates(state, service.id) {
+        for replica in relocation_candidates(state, service.id) {
             if let Some(target) = round.cache.rebalance_target(replica, mode, clocks.now)
                 && admits(service.id, target.node)
                 && let Some(home) = replica.node
                 && !round.cache.required_replicas(state, home).contains(&replica.id)
             {
-                return Finding::Move { replica, target };
+                return Finding::Relocate { replica, target };
             }
         }
         Finding::Settled
@@ -298,13 +298,13 @@ struct NodeShare<'a> {
 }
 
 /// Returns one movable replica per node, starting with the nodes that have the most.
-fn move_candidates(state: &State, service: ServiceId) -> Vec<&Replica> {
+fn relocation_candidates(state: &State, service: ServiceId) -> Vec<&Replica> {
     let mut shares: BTreeMap<NodeId, NodeShare<'_>> = BTreeMap::new();
     for replica in state.replicas_of(service).filter(|replica| replica.is_endpoint()) {
         let Some(node) = replica.node else { continue };
         let share = shares.entry(node).or_default();
         share.serving += 1;
-        if share.candidate.is_none_or(|known| known.slot < replica.slot) && check_movable(state, replica).is_ok() {
+        if share.candidate.is_none_or(|known| known.slot < replica.slot) && check_relocatable(state, replica).is_ok() {
             share.candidate = Some(replica);
         }
     }

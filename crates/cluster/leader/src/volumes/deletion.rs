@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** data is removed only while no remaining service mounts it. A service that starts to mount it cancels the deletion,
 //! unless it is the volume of a deleted Kubernetes claim, on which no replica starts.
-//! Out of scope: calling the nodes (`control-plane`), and a recovery, which cancels all pending deletions (`moves::recovery`).
+//! Out of scope: calling the nodes (`control-plane`), and a recovery, which cancels all pending deletions (`volume_moves::recovery`).
 //!
 //! # Example
 //!

@@ -198,7 +198,7 @@ fn a_fraction_moves_to_free_a_whole_device_only_if_one_device_has_room_for_it() 
         cluster.commit(Vec::from_iter(decision.op(&cluster.state)));
         let whole = cluster.create(&reserving(1000));
         let mut residents =
-            |node: NodeId| Vec::from_iter((node == NodeId(1)).then(|| Resident::movable(mover.clone())));
+            |node: NodeId| Vec::from_iter((node == NodeId(1)).then(|| Resident::relocatable(mover.clone())));
         let plan = cluster.cache.plan_room(&whole, &mut residents, NOW).ok();
         let targets: Option<Vec<NodeId>> = plan.map(|plan| plan.moves.iter().map(|planned| planned.to).collect());
         assert_eq!(targets, expected);

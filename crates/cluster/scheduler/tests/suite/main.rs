@@ -3,13 +3,13 @@
 mod cache;
 mod devices;
 mod filters;
-mod moves;
 mod nodes_needed;
 mod packing;
 mod pods;
 mod preemption;
 mod properties;
 mod rebalance;
+mod relocation;
 mod scores;
 mod support;
 mod tenants;

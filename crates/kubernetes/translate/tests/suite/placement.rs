@@ -550,14 +550,14 @@ fn pods_may_move_unless_they_rely_on_an_empty_dir() {
         format!("metadata: {{annotations: {{cluster-autoscaler.kubernetes.io/safe-to-evict: 'true'}}}}, {scratch}");
     for (template, expected) in [
         ("spec: {containers: [{name: main}]}", Ok(())),
-        (scratch, Err(gantry_scheduler::Immovable::SharedVolume)),
+        (scratch, Err(gantry_scheduler::NotRelocatable::SharedVolume)),
         (safe.as_str(), Ok(())),
     ] {
         let mut cluster = Cluster::new();
         cluster.apply("Deployment/web", &format!("spec: {{template: {{{template}}}}}"));
         let pod = cluster.state().replicas().next().expect("a pod");
         assert_eq!(
-            gantry_scheduler::check_movable(cluster.state(), pod),
+            gantry_scheduler::check_relocatable(cluster.state(), pod),
             expected,
             "{template}"
         );

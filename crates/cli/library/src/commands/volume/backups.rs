@@ -12,7 +12,7 @@ use gantry_proto::api::{
 };
 use serde_json::{Value, json};
 
-use super::relocate::{follow, has_moved};
+use super::moves::{follow, has_moved};
 use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;

@@ -2,8 +2,8 @@
 
 mod backups;
 mod list;
+mod moves;
 mod recover;
-mod relocate;
 
 use clap::{Args, Subcommand};
 use gantry_client::{Client, Engine, KubernetesRequest};
@@ -34,7 +34,7 @@ pub enum Command {
     /// Display detailed information on one or more volumes
     Inspect(NamesArgs),
     /// Move a volume and the replicas that use it to another node
-    Move(relocate::MoveArgs),
+    Move(moves::MoveArgs),
     /// Back up a volume now, as its backup policy specifies
     Backup(backups::BackupArgs),
     /// List the backups of a volume
@@ -132,7 +132,7 @@ pub async fn run(global: &Global, command: &Command) -> Outcome {
         Command::Ls(args) => list::run(global, args).await,
         Command::Create(args) => create(global, args).await,
         Command::Inspect(args) => inspect(global, args).await,
-        Command::Move(args) => relocate::run(global, args).await,
+        Command::Move(args) => moves::run(global, args).await,
         Command::Backup(args) => backups::back_up(global, args).await,
         Command::Snapshots(args) => backups::list(global, args).await,
         Command::Restore(args) => backups::restore(global, args).await,

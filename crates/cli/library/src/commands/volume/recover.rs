@@ -16,7 +16,7 @@ use gantry_proto::api::{
 };
 use serde_json::json;
 
-use super::relocate::{follow, has_moved};
+use super::moves::{follow, has_moved};
 use crate::args::{Global, NodeArgs};
 use crate::complete;
 use crate::failure::Outcome;

@@ -24,7 +24,7 @@ use gantry_reconcile::moves::{MoveGroup, describe, unfenced_user};
 use gantry_state::{Key, Object, Op, State, Transaction};
 
 use crate::admission::{Decision, unchanged};
-use crate::moves::{adoption, writes};
+use crate::volume_moves::{adoption, writes};
 
 /// A request to make a copy the volume.
 #[derive(Debug, Clone, PartialEq, Eq)]

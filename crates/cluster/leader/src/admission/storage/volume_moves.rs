@@ -28,7 +28,7 @@ use gantry_state::{State, Transaction};
 
 use super::volume_adoption::{self, check_fenced, find_volume};
 use crate::admission::Decision;
-use crate::moves::{standby, writes};
+use crate::volume_moves::{standby, writes};
 
 /// Maximum number of unfinished moves off one node. It leaves room among the node's reports for incoming and ended moves.
 const OUTGOING_MAX: usize = MOVE_REPORTS_MAX / 8;

@@ -223,7 +223,7 @@ impl<'a> Trial<'a> {
             };
             let found = self.cache.plan_room(&request, &mut residents, now);
             for planned in found.iter().flat_map(|found| &found.moves) {
-                if self.cache.assume_move(planned, now) {
+                if self.cache.assume_relocation(planned, now) {
                     self.growth.needed.insert(planned.to);
                 }
             }

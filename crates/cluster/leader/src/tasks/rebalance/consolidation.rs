@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 
 use gantry_model::object::{ClusterRecord, ConsolidationRun, RelocationCause, RelocationRequest};
 use gantry_model::{DurationMs, NodeId, Timestamp};
-use gantry_scheduler::pace::{CONCURRENT_MOVES_MAX, FAILURES_MAX, WORK_PER_PLAN, plan_delay};
-use gantry_scheduler::{ConsolidationOptions, Move, StayReason, is_stable};
+use gantry_scheduler::pace::{CONCURRENT_RELOCATIONS_MAX, FAILURES_MAX, WORK_PER_PLAN, plan_delay};
+use gantry_scheduler::{ConsolidationOptions, PlannedRelocation, StayReason, is_stable};
 use gantry_state::{Change, Key, Object, Op, State};
 
 use super::round::{Round, affects_plans};
@@ -27,7 +27,7 @@ pub(super) struct Consolidator {
     /// The monotonic time since which the policy waits to plan.
     waiting_since: Option<DurationMs>,
     /// The moves of the current plan that have not started.
-    queue: Vec<Move>,
+    queue: Vec<PlannedRelocation>,
     /// The nodes that the current plan is to empty.
     emptying: BTreeSet<NodeId>,
     /// The nodes that any plan was to empty, from which a run's progress follows.
@@ -80,12 +80,12 @@ impl Consolidator {
         !self.is_settled || self.is_run()
     }
 
-    /// Starts up to `moves_max` moves. The policy plans once `delay` has passed since a change.
-    pub(super) fn decide(&mut self, round: &mut Round<'_>, moves_max: usize, delay: DurationMs) {
+    /// Starts up to `relocations_max` moves. The policy plans once `delay` has passed since a change.
+    pub(super) fn decide(&mut self, round: &mut Round<'_>, relocations_max: usize, delay: DurationMs) {
         let moving = round
             .state
             .replicas_in_transition()
-            .filter(|replica| round.is_moving(replica, RelocationCause::Consolidation));
+            .filter(|replica| round.is_relocating(replica, RelocationCause::Consolidation));
         let moving: Vec<NodeId> = moving.filter_map(|replica| replica.node).collect();
         self.sources.extend(&moving);
         if moving.is_empty() && self.queue.is_empty() {
@@ -96,8 +96,11 @@ impl Consolidator {
                 self.plan(round);
             }
         }
-        self.start_moves(round, moves_max.min(CONCURRENT_MOVES_MAX.saturating_sub(moving.len())));
-        if moves_max > 0 && moving.is_empty() && round.moved.is_empty() {
+        self.start_relocations(
+            round,
+            relocations_max.min(CONCURRENT_RELOCATIONS_MAX.saturating_sub(moving.len())),
+        );
+        if relocations_max > 0 && moving.is_empty() && round.moved.is_empty() {
             // Their services have become unstable for another reason, which may last.
             self.queue.clear();
         }
@@ -145,13 +148,13 @@ impl Consolidator {
     }
 
     /// Starts the next moves whose services are stable. If one is no longer possible, the other replicas of its node stay too.
-    fn start_moves(&mut self, round: &mut Round<'_>, moves_max: usize) {
+    fn start_relocations(&mut self, round: &mut Round<'_>, relocations_max: usize) {
         let state = round.state;
         let mut abandoned = BTreeSet::new();
         let mut started = BTreeSet::new();
         for planned in self.queue.iter().take(LOOKAHEAD) {
             let service = planned.request.service;
-            let must_wait = round.moved.len() >= moves_max
+            let must_wait = round.moved.len() >= relocations_max
                 || round.moved.contains(&service)
                 || state.service(service).is_some_and(|service| !is_stable(state, service));
             if must_wait || abandoned.contains(&planned.from) {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use gantry_model::object::{RelocationCause, RelocationRequest, Replica};
 use gantry_model::{DurationMs, Name, NodeId, ReplicaId, ServiceId, Timestamp};
-use gantry_scheduler::{ROOM_MOVES_MAX, Request, RoomPlan, SchedulerCache};
+use gantry_scheduler::{ROOM_RELOCATIONS_MAX, Request, RoomPlan, SchedulerCache};
 use gantry_state::{Change, State};
 
 use super::round::{Round, affects_plans};
@@ -24,7 +24,7 @@ const DELAY_MAX: DurationMs = DurationMs::secs(32);
 const HOLD_TIMEOUT: DurationMs = DurationMs::secs(10);
 
 /// The most moves for the pending replicas of one namespace within [`NAMESPACE_WINDOW`].
-const NAMESPACE_MOVES_MAX: usize = 2 * ROOM_MOVES_MAX;
+const NAMESPACE_RELOCATIONS_MAX: usize = 2 * ROOM_RELOCATIONS_MAX;
 const NAMESPACE_WINDOW: DurationMs = DurationMs::secs(600);
 
 /// Pending replicas that get room one after another.
@@ -171,8 +171,8 @@ impl RoomMaker {
         std::mem::take(&mut self.has_released)
     }
 
-    /// Searches for one waiting replica, and starts its moves if they are at most `moves_max`.
-    pub(super) fn decide(&mut self, round: &mut Round<'_>, moves_max: usize) {
+    /// Searches for one waiting replica, and starts its moves if they are at most `relocations_max`.
+    pub(super) fn decide(&mut self, round: &mut Round<'_>, relocations_max: usize) {
         let now = round.clocks.now;
         self.charges
             .retain(|charge| charge.at <= now && now.since(charge.at) < NAMESPACE_WINDOW);
@@ -185,12 +185,12 @@ impl RoomMaker {
             return;
         };
         let namespace = &waiting.request.namespace;
-        let moves_max = moves_max.min(self.moves_left_for(namespace));
+        let relocations_max = relocations_max.min(self.relocations_left_for(namespace));
         self.last_namespace = Some(namespace.clone());
         waiting.since = Some(round.clocks.monotonic);
         waiting.delay = waiting.delay.doubled(1).min(DELAY_MAX);
         match search(round, &waiting.request) {
-            Some(plan) if plan.moves.len() <= moves_max => {
+            Some(plan) if plan.moves.len() <= relocations_max => {
                 self.start(round, &waiting.request, &plan);
                 waiting.delay = DELAY;
             }
@@ -201,9 +201,9 @@ impl RoomMaker {
         self.waiting.insert(group, waiting);
     }
 
-    fn moves_left_for(&self, namespace: &Name) -> usize {
+    fn relocations_left_for(&self, namespace: &Name) -> usize {
         let charged = self.charges.iter().filter(|charge| charge.namespace == *namespace);
-        NAMESPACE_MOVES_MAX.saturating_sub(charged.count())
+        NAMESPACE_RELOCATIONS_MAX.saturating_sub(charged.count())
     }
 
     fn hold(&mut self, node: NodeId, beneficiary: ReplicaId) {
@@ -223,7 +223,7 @@ impl RoomMaker {
             let is_busy = round
                 .state
                 .replicas_on(*node)
-                .any(|replica| round.is_moving(replica, RelocationCause::Room));
+                .any(|replica| round.is_relocating(replica, RelocationCause::Room));
             hold.idle_since = (!is_busy).then_some(hold.idle_since.unwrap_or(monotonic));
             let has_expired = hold
                 .idle_since

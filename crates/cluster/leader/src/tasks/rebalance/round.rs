@@ -11,7 +11,7 @@ use gantry_state::{Key, NewEvent, Op, Precondition, State};
 use crate::{Clocks, writes};
 
 /// Nothing waits longer for a move. Its successor has timed out by then, but its predecessor may have any grace period.
-const MOVE_DURATION_MAX: DurationMs = DurationMs::secs(15 * 60);
+const RELOCATION_DURATION_MAX: DurationMs = DurationMs::secs(15 * 60);
 
 /// One round, which becomes one transaction.
 pub(super) struct Round<'a> {
@@ -49,10 +49,10 @@ impl<'a> Round<'a> {
     }
 
     /// Whether the replica is leaving its node for this cause.
-    pub(super) fn is_moving(&self, replica: &Replica, cause: RelocationCause) -> bool {
+    pub(super) fn is_relocating(&self, replica: &Replica, cause: RelocationCause) -> bool {
         replica.holds_resources()
             && replica.relocation().is_some_and(|relocation| {
-                relocation.request.cause == cause && self.clocks.now.since(relocation.since) < MOVE_DURATION_MAX
+                relocation.request.cause == cause && self.clocks.now.since(relocation.since) < RELOCATION_DURATION_MAX
             })
     }
 }

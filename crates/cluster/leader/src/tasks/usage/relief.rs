@@ -12,7 +12,7 @@ use gantry_model::object::{Node, RelocationCause, RelocationRequest, Replica, Ro
 use gantry_model::spec::{ServiceSpec, Usage};
 use gantry_model::usage_report::{Compute, REPORT_INTERVAL_MAX, UsageReport};
 use gantry_model::{DurationMs, NodeId, ServiceId, Timestamp};
-use gantry_scheduler::{Immovable, SchedulerCache, check_movable};
+use gantry_scheduler::{NotRelocatable, SchedulerCache, check_relocatable};
 use gantry_state::{Op, Precondition, State};
 
 use crate::Clocks;
@@ -243,7 +243,7 @@ fn candidates<'a>(
         };
         // It takes whatever it gets, and would saturate the next node too.
         let is_unbounded = resource == Compute::Cpu && usage.cpu.0 > supply.total / 4 * 3;
-        if !is_unbounded && !awaits_retry(replica, now) && may_move(state, replica, *usage, resource) {
+        if !is_unbounded && !awaits_retry(replica, now) && may_relocate(state, replica, *usage, resource) {
             found.push((replica, *usage));
         }
     }
@@ -258,11 +258,14 @@ fn candidates<'a>(
 }
 
 /// Unlike other moves, relief does not wait for a stable service: the shortage may be why another replica is not ready.
-fn may_move(state: &State, replica: &Replica, usage: Usage, resource: Compute) -> bool {
+fn may_relocate(state: &State, replica: &Replica, usage: Usage, resource: Compute) -> bool {
     state.service(replica.service).is_some_and(|service| {
         resource.exceeds(usage, reservation(&service.spec))
             && !service.rollout.as_deref().is_some_and(Rollout::is_running)
-            && matches!(check_movable(state, replica), Ok(()) | Err(Immovable::MoveFailed))
+            && matches!(
+                check_relocatable(state, replica),
+                Ok(()) | Err(NotRelocatable::RelocationFailed)
+            )
     })
 }
 

@@ -4,8 +4,10 @@ use std::collections::{BTreeSet, VecDeque};
 
 use gantry_model::spec::Rebalance;
 use gantry_model::{DurationMs, NodeId};
-use gantry_scheduler::pace::{CONCURRENT_MOVES_MAX, RATE_WINDOW, RateLimit, WORK_PER_PLAN, plan_delay, rate_limit};
-use gantry_scheduler::{ConsolidationOptions, Move, StayReason};
+use gantry_scheduler::pace::{
+    CONCURRENT_RELOCATIONS_MAX, RATE_WINDOW, RateLimit, WORK_PER_PLAN, plan_delay, rate_limit,
+};
+use gantry_scheduler::{ConsolidationOptions, PlannedRelocation, StayReason};
 
 use super::ledger::Ledger;
 use super::replicas::{Replicas, index_of};
@@ -22,7 +24,7 @@ pub struct Consolidator {
     /// Nothing has changed since a complete plan without moves.
     pub is_settled: bool,
     waiting_since: Option<u64>,
-    queue: VecDeque<Move>,
+    queue: VecDeque<PlannedRelocation>,
     /// The end and the pod of each move in progress.
     moving: VecDeque<(u64, usize)>,
     /// The starts of the moves that count against the rate limit.
@@ -49,7 +51,7 @@ impl Consolidator {
                 self.plan(replicas);
             }
         }
-        self.start_moves(replicas, ledger);
+        self.start_relocations(replicas, ledger);
     }
 
     fn finish_plan(&mut self, ledger: &Ledger) {
@@ -81,11 +83,11 @@ impl Consolidator {
     }
 
     /// Starts the next moves. If one is no longer possible, the other pods of its node stay too.
-    fn start_moves(&mut self, replicas: &mut Replicas, ledger: &mut Ledger) {
+    fn start_relocations(&mut self, replicas: &mut Replicas, ledger: &mut Ledger) {
         self.recent
             .retain(|start| DurationMs::secs(ledger.now - start) < RATE_WINDOW);
         while self.recent.len() < PACE.moves
-            && self.moving.len() < CONCURRENT_MOVES_MAX
+            && self.moving.len() < CONCURRENT_RELOCATIONS_MAX
             && let Some(planned) = self.queue.pop_front()
         {
             if replicas

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use gantry_model::object::{Node, Slot};
 use gantry_model::spec::{GPU_KIND, GenericResource, Mode};
 use gantry_model::{ByteSize, MilliCpu, NodeId};
-use gantry_scheduler::{Binding, Decision, Immovable, Move, Request, Resident, Residents, SchedulerCache};
+use gantry_scheduler::{
+    Binding, Decision, NotRelocatable, PlannedRelocation, Request, Resident, Residents, SchedulerCache,
+};
 
 use super::ledger::Ledger;
 use super::trace::{CPU, GPU, MEMORY, Size, WHOLE_GPU};
@@ -111,7 +113,7 @@ impl Replicas {
     }
 
     /// Places the successor of a move that was just planned or confirmed, and returns its pod.
-    pub fn start_move(&mut self, ledger: &mut Ledger, planned: &Move) -> usize {
+    pub fn start_move(&mut self, ledger: &mut Ledger, planned: &PlannedRelocation) -> usize {
         let source = index_of(planned.from);
         let target = index_of(planned.to);
         let mut on_source = self.residents.0[source].iter();
@@ -162,8 +164,8 @@ impl ReplicasByNode {
 impl Residents for ReplicasByNode {
     fn on(&mut self, _cache: &SchedulerCache, node: NodeId) -> Vec<Resident> {
         let residents = self.0[index_of(node)].values().map(|replica| Resident {
-            immovable: replica.is_moving.then_some(Immovable::Unstable),
-            ..Resident::movable(replica.request.clone())
+            obstacle: replica.is_moving.then_some(NotRelocatable::Unstable),
+            ..Resident::relocatable(replica.request.clone())
         });
         residents.collect()
     }

@@ -12,7 +12,7 @@ use gantry_state::{Key, Object, Op, Outcome, State, Transaction};
 use serde_json::json;
 
 use super::{NO_ACKS, clocks, state};
-use crate::admission::end_move_backoffs;
+use crate::admission::end_relocation_backoffs;
 use crate::controller::{Controller, VolatileState};
 
 const LARGE: u64 = 100;
@@ -78,7 +78,7 @@ impl Fixture {
     fn configure(&mut self, edit: impl FnOnce(&mut ClusterConfig)) {
         let mut cluster = self.state.cluster().expect("it exists").clone();
         edit(&mut cluster.config);
-        let mut ops = end_move_backoffs(&self.state, &cluster);
+        let mut ops = end_relocation_backoffs(&self.state, &cluster);
         ops.push(Op::put(cluster));
         self.write(ops);
     }

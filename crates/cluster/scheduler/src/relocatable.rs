@@ -15,7 +15,7 @@ pub const POD_SHM_VOLUME: &str = "dev.shm";
 
 /// Why a replica may not move. The message follows the replica's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub enum Immovable {
+pub enum NotRelocatable {
     /// It has a slot of its node.
     #[error("belongs to a global service")]
     Global,
@@ -48,7 +48,7 @@ pub enum Immovable {
     Changed,
     /// Its last move was cancelled, and the backoff has not passed. It applies only if nothing else keeps the replica in place.
     #[error("has recently failed to move")]
-    MoveFailed,
+    RelocationFailed,
     /// Only a plan finds this: the affinity of another replica on its node requires it.
     #[error("is required by the affinity of another replica")]
     Required,
@@ -73,70 +73,73 @@ pub fn rebalance_policy(state: &State, service: &Service) -> Rebalance {
 ///
 /// # Errors
 /// Returns why the replica stays.
-pub fn check_movable(state: &State, replica: &Replica) -> Result<(), Immovable> {
-    check_service_movable(state, state.service(replica.service).ok_or(Immovable::Unstable)?)?;
+pub fn check_relocatable(state: &State, replica: &Replica) -> Result<(), NotRelocatable> {
+    check_service_relocatable(state, state.service(replica.service).ok_or(NotRelocatable::Unstable)?)?;
     // While a rollout is paused, its own revision may differ from the service's.
     check_spec(
         state,
-        &state.revision_without_changes(replica).ok_or(Immovable::Unstable)?.spec,
+        &state
+            .revision_without_changes(replica)
+            .ok_or(NotRelocatable::Unstable)?
+            .spec,
     )?;
     let changes = &replica.metadata().changes;
     if state.is_pinned_by_file(replica) || !replica.extra.submitted_volumes.is_empty() {
-        Err(Immovable::LocalData)
+        Err(NotRelocatable::LocalData)
     } else if has_opted_out(replica) {
-        Err(Immovable::Disabled)
+        Err(NotRelocatable::Disabled)
     } else if !changes.desired().is_empty() || !changes.images.is_empty() || !changes.ephemeral_containers.is_empty() {
-        Err(Immovable::Changed)
+        Err(NotRelocatable::Changed)
     } else if !replica.is_endpoint() || replica.relocation().is_some() {
-        Err(Immovable::Unstable)
+        Err(NotRelocatable::Unstable)
     } else if replica.extra.relocation.is_some() {
-        Err(Immovable::MoveFailed)
+        Err(NotRelocatable::RelocationFailed)
     } else {
         Ok(())
     }
 }
 
-/// Checks the part of [`check_movable`] that all replicas of a service have in common.
+/// Checks the part of [`check_relocatable`] that all replicas of a service have in common.
 ///
 /// # Errors
 /// Returns why they all stay.
-pub fn check_service_movable(state: &State, service: &Service) -> Result<(), Immovable> {
+pub fn check_service_relocatable(state: &State, service: &Service) -> Result<(), NotRelocatable> {
     if service.metadata.single_replica.is_some() || service.is_orphan() {
-        return Err(Immovable::BarePod);
+        return Err(NotRelocatable::BarePod);
     }
     check_spec(state, &service.spec)?;
     if service.spec.placement.rebalance == Some(Rebalance::Off) {
-        Err(Immovable::Disabled)
+        Err(NotRelocatable::Disabled)
     } else if service.deleting || !service.quarantine.is_empty() {
-        Err(Immovable::Unstable)
+        Err(NotRelocatable::Unstable)
     } else {
         Ok(())
     }
 }
 
-fn check_spec(state: &State, spec: &ServiceSpec) -> Result<(), Immovable> {
+fn check_spec(state: &State, spec: &ServiceSpec) -> Result<(), NotRelocatable> {
     let placement = &spec.placement;
     // A service that sets a policy of its own has asked for moves.
     let has_opted_in = placement.safe_to_move || placement.rebalance.is_some();
     if spec.mode.slots().is_none() {
-        Err(Immovable::Global)
+        Err(NotRelocatable::Global)
     } else if spec.mode.is_job() {
-        Err(Immovable::Job)
+        Err(NotRelocatable::Job)
     } else if placement.gang.is_some() {
-        Err(Immovable::Gang)
+        Err(NotRelocatable::Gang)
     } else if spec.stateful.is_some() || spec.behavior.unique_slots {
-        Err(Immovable::Stateful)
+        Err(NotRelocatable::Stateful)
     } else if (spec.has_local_data() && placement.volumes != VolumeRule::Ignore)
         || !placement.attached_volumes.is_empty()
     {
-        Err(Immovable::LocalData)
+        Err(NotRelocatable::LocalData)
     } else if !has_opted_in && has_temporary_volume(state, spec) {
-        Err(Immovable::SharedVolume)
+        Err(NotRelocatable::SharedVolume)
     } else if !has_opted_in && (spec.host_network || spec.ports.iter().any(|port| port.mode == PortMode::Host)) {
-        Err(Immovable::NodeAddress)
+        Err(NotRelocatable::NodeAddress)
     } else if !placement.scheduling_gates.is_empty() {
         // Its successor would wait for a client.
-        Err(Immovable::Disabled)
+        Err(NotRelocatable::Disabled)
     } else {
         Ok(())
     }

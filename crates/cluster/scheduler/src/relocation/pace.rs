@@ -8,7 +8,7 @@ pub const RATE_WINDOW: DurationMs = DurationMs::secs(60);
 /// The work of one consolidation plan, in scored nodes. A larger cluster takes several plans, so that none holds up the controller.
 pub const WORK_PER_PLAN: usize = 1_000_000;
 /// The most consolidation moves in progress, so that their successors do not all pull images and start at once.
-pub const CONCURRENT_MOVES_MAX: usize = 8;
+pub const CONCURRENT_RELOCATIONS_MAX: usize = 8;
 /// A run ends after this many consecutive plans whose moves emptied no node.
 pub const FAILURES_MAX: u32 = 3;
 

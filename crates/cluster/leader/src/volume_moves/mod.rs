@@ -39,7 +39,7 @@ const ENDED_MAX: usize = 256;
 
 /// Decides the steps of all moves, one per transaction.
 #[derive(Debug, Default)]
-pub(crate) struct Mover {
+pub(crate) struct VolumeMover {
     /// The nodes that are drained or report a move.
     nodes: BTreeSet<NodeId>,
     /// The services that have volume policies.
@@ -53,7 +53,7 @@ pub(crate) struct Mover {
     scanned_at: Option<DurationMs>,
 }
 
-impl Mover {
+impl VolumeMover {
     pub(crate) fn begin(state: &State) -> Self {
         Self {
             nodes: state

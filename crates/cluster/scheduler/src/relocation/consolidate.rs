@@ -17,10 +17,10 @@ use gantry_model::{NodeId, ReplicaId, Timestamp};
 use gantry_state::State;
 
 use super::residents::{Residents, StoredResidents};
-use super::trial::{Amounts, Move, Occupant, Purpose, Trial, dominant_share, is_shortage};
+use super::trial::{Amounts, Occupant, PlannedRelocation, Purpose, Trial, dominant_share, is_shortage};
 use crate::NodeIx;
 use crate::cache::SchedulerCache;
-use crate::movable::Immovable;
+use crate::relocatable::NotRelocatable;
 
 /// The default of [`ConsolidationOptions::work_max`]. It covers about 500 nodes with 20 replicas each.
 const WORK_MAX: usize = 10_000_000;
@@ -55,7 +55,7 @@ impl ConsolidationOptions {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ConsolidationPlan {
     /// The moves, node by node.
-    pub moves: Vec<Move>,
+    pub moves: Vec<PlannedRelocation>,
     /// The nodes that they empty, in that order.
     pub emptied: Vec<NodeId>,
     /// The nodes that stay in use.
@@ -68,7 +68,7 @@ pub enum StayReason {
     /// It is down, paused, draining or under pressure.
     Unavailable,
     /// This replica may not move.
-    Immovable(ReplicaId, Immovable),
+    NotRelocatable(ReplicaId, NotRelocatable),
     /// This replica fits on no other node in use.
     NoTarget(ReplicaId),
     /// This replica fits only where its spread or its preferences would suffer.
@@ -90,14 +90,14 @@ impl StayReason {
             Self::Target => return "it takes the replicas of nodes that are emptied".to_string(),
             Self::Headroom => return "the other nodes would lack the headroom for node failures".to_string(),
             Self::NotExamined => return "not examined: the plan has reached its work limit".to_string(),
-            Self::Immovable(replica, _)
+            Self::NotRelocatable(replica, _)
                 if state
                     .replica(replica)
                     .is_some_and(|stored| stored.desired > Desired::Run) =>
             {
                 (replica, "is still stopping".to_string())
             }
-            Self::Immovable(replica, reason) => (replica, reason.to_string()),
+            Self::NotRelocatable(replica, reason) => (replica, reason.to_string()),
             Self::NoTarget(replica) => (replica, "fits on no other node in use".to_string()),
             Self::Spread(replica) => (
                 replica,
@@ -184,7 +184,12 @@ impl SchedulerCache {
 
     /// Whether a move of an earlier consolidation plan is still possible, and no replica has come to keep its node in use.
     #[must_use]
-    pub fn confirm_consolidation(&mut self, planned: &Move, residents: &mut dyn Residents, now: Timestamp) -> bool {
+    pub fn confirm_consolidation(
+        &mut self,
+        planned: &PlannedRelocation,
+        residents: &mut dyn Residents,
+        now: Timestamp,
+    ) -> bool {
         let (Some(from), Some(to)) = (self.nodes.number(planned.from), self.nodes.number(planned.to)) else {
             return false;
         };
@@ -194,12 +199,12 @@ impl SchedulerCache {
         let may_empty = trial.is_available(from)
             && occupants
                 .iter()
-                .all(|occupant| matches!(occupant.resident.immovable, None | Some(Immovable::Unstable)));
+                .all(|occupant| matches!(occupant.resident.obstacle, None | Some(NotRelocatable::Unstable)));
         let mover = occupants
             .iter()
             .find(|occupant| occupant.resident.replica == planned.request.replica);
-        let mover = mover.filter(|mover| may_empty && mover.resident.immovable.is_none());
-        let confirmed = mover.and_then(|mover| trial.try_move(mover, Purpose::Consolidation, |node| node == to));
+        let mover = mover.filter(|mover| may_empty && mover.resident.obstacle.is_none());
+        let confirmed = mover.and_then(|mover| trial.try_relocation(mover, Purpose::Consolidation, |node| node == to));
         trial.revert(0);
         confirmed.is_some()
     }
@@ -258,26 +263,26 @@ impl Trial<'_> {
     }
 
     /// Moves all replicas off the node. After an error, the caller reverts those that have moved.
-    fn evacuate(&mut self, node: NodeIx, headroom: usize) -> Result<Vec<Move>, StayReason> {
+    fn evacuate(&mut self, node: NodeIx, headroom: usize) -> Result<Vec<PlannedRelocation>, StayReason> {
         if !self.is_available(node) {
             return Err(StayReason::Unavailable);
         }
         let mut occupants = self.largest_first(node);
         let obstacles = occupants
             .iter()
-            .filter_map(|occupant| Some((occupant.resident.immovable?, occupant.resident.replica)));
+            .filter_map(|occupant| Some((occupant.resident.obstacle?, occupant.resident.replica)));
         if let Some((reason, replica)) = obstacles.min() {
-            return Err(StayReason::Immovable(replica, reason));
+            return Err(StayReason::NotRelocatable(replica, reason));
         }
         let checkpoint = self.checkpoint();
-        let moves = match self.move_all(&occupants) {
+        let moves = match self.relocate_all(&occupants) {
             Ok(moves) => moves,
             Err(occupant) if occupant.held.node == node => return Err(self.stay_reason(&occupant)),
             Err(_) => {
                 // Only the plan has put that replica here, so naming it would mislead.
                 self.revert(checkpoint);
                 occupants.retain(|occupant| occupant.held.node == node);
-                let staying = self.move_all(&occupants).err();
+                let staying = self.relocate_all(&occupants).err();
                 return Err(staying.map_or(StayReason::Target, |occupant| self.stay_reason(&occupant)));
             }
         };
@@ -288,10 +293,10 @@ impl Trial<'_> {
     }
 
     /// Moves the replicas in turn, or returns the first that has no target.
-    fn move_all(&mut self, occupants: &[Rc<Occupant>]) -> Result<Vec<Move>, Rc<Occupant>> {
+    fn relocate_all(&mut self, occupants: &[Rc<Occupant>]) -> Result<Vec<PlannedRelocation>, Rc<Occupant>> {
         let mut moves = Vec::new();
         for occupant in occupants {
-            let planned = self.try_move(occupant, Purpose::Consolidation, |_| true);
+            let planned = self.try_relocation(occupant, Purpose::Consolidation, |_| true);
             moves.push(planned.ok_or_else(|| Rc::clone(occupant))?);
         }
         Ok(moves)
@@ -299,7 +304,7 @@ impl Trial<'_> {
 
     /// Returns why a replica has no target. The caller reverts the move that this may try.
     fn stay_reason(&mut self, occupant: &Rc<Occupant>) -> StayReason {
-        match self.try_move(occupant, Purpose::Failure, |_| true) {
+        match self.try_relocation(occupant, Purpose::Failure, |_| true) {
             Some(_) => StayReason::Spread(occupant.resident.replica),
             None => StayReason::NoTarget(occupant.resident.replica),
         }
@@ -324,7 +329,7 @@ impl Trial<'_> {
             self.release(occupant.resident.replica);
         }
         let survives = lost.iter().filter(|occupant| is_rescheduled(occupant)).all(|occupant| {
-            self.try_move(occupant, Purpose::Failure, |node| !failed.contains(&node))
+            self.try_relocation(occupant, Purpose::Failure, |node| !failed.contains(&node))
                 .is_some()
                 || !self.lacks_only_capacity(occupant, failed)
         });
@@ -347,7 +352,7 @@ impl Trial<'_> {
 fn is_rescheduled(occupant: &Occupant) -> bool {
     let resident = &occupant.resident;
     occupant.held.wanted
-        && resident.immovable != Some(Immovable::BarePod)
+        && resident.obstacle != Some(NotRelocatable::BarePod)
         && resident
             .successor
             .as_ref()

@@ -7,7 +7,7 @@ use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_state::State;
 
 use crate::cache::SchedulerCache;
-use crate::movable::{Immovable, check_movable, is_stable};
+use crate::relocatable::{NotRelocatable, check_relocatable, is_stable};
 use crate::request::Request;
 
 /// How long a node receives no planned moves after it had to be relieved. The estimates were too low for it, as when other
@@ -22,17 +22,17 @@ pub struct Resident {
     /// The request that would place its successor, with the replica's own ID. A global replica has none.
     pub successor: Option<Request>,
     /// Why it may not move.
-    pub immovable: Option<Immovable>,
+    pub obstacle: Option<NotRelocatable>,
 }
 
 impl Resident {
     /// Describes a replica that was placed with this request, and may move.
     #[must_use]
-    pub fn movable(request: Request) -> Self {
+    pub fn relocatable(request: Request) -> Self {
         Self {
             replica: request.replica,
             successor: Some(request),
-            immovable: None,
+            obstacle: None,
         }
     }
 }
@@ -43,7 +43,7 @@ pub trait Residents {
     fn on(&mut self, cache: &SchedulerCache, node: NodeId) -> Vec<Resident>;
 
     /// Whether replicas may move to the node.
-    fn accepts_moves(&self, _node: NodeId, _now: Timestamp) -> bool {
+    fn accepts_relocations(&self, _node: NodeId, _now: Timestamp) -> bool {
         true
     }
 
@@ -93,18 +93,18 @@ impl<'a> StoredResidents<'a> {
         self
     }
 
-    fn check(&mut self, replica: &Replica) -> Result<(), Immovable> {
+    fn check(&mut self, replica: &Replica) -> Result<(), NotRelocatable> {
         let state = self.state;
-        match check_movable(state, replica) {
-            Err(Immovable::MoveFailed) if self.ignores_backoffs => {}
+        match check_relocatable(state, replica) {
+            Err(NotRelocatable::RelocationFailed) if self.ignores_backoffs => {}
             result => result?,
         }
-        let service = state.service(replica.service).ok_or(Immovable::Unstable)?;
+        let service = state.service(replica.service).ok_or(NotRelocatable::Unstable)?;
         let known = self
             .is_stable
             .entry(service.id)
             .or_insert_with(|| is_stable(state, service));
-        if *known { Ok(()) } else { Err(Immovable::Unstable) }
+        if *known { Ok(()) } else { Err(NotRelocatable::Unstable) }
     }
 }
 
@@ -116,7 +116,7 @@ impl Residents for StoredResidents<'_> {
             .map(|replica| Resident {
                 replica: replica.id,
                 successor: cache.reschedule_request(replica),
-                immovable: self.check(replica).err(),
+                obstacle: self.check(replica).err(),
             })
             .collect()
     }
@@ -125,7 +125,7 @@ impl Residents for StoredResidents<'_> {
         self.memory_check.is_none_or(|check| check(service, node))
     }
 
-    fn accepts_moves(&self, node: NodeId, now: Timestamp) -> bool {
+    fn accepts_relocations(&self, node: NodeId, now: Timestamp) -> bool {
         let mut relocations = self.state.replicas_on(node).filter_map(Replica::relocation);
         !relocations.any(|relocation| {
             relocation.request.cause == RelocationCause::Relief && now.since(relocation.since) < RELIEF_HOLD

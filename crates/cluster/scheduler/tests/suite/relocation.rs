@@ -6,8 +6,8 @@ use gantry_model::phase::Phase;
 use gantry_model::spec::{Mode, Semantics, ServiceSpec};
 use gantry_model::{ByteSize, MilliCpu, NodeId, ReplicaId, ServiceId};
 use gantry_scheduler::{
-    ConsolidationOptions, Immovable, NoRoom, RoomPlan, SchedulerCache, StayReason, StoredResidents, check_movable,
-    preview_consolidation,
+    ConsolidationOptions, NoRoom, NotRelocatable, RoomPlan, SchedulerCache, StayReason, StoredResidents,
+    check_relocatable, preview_consolidation,
 };
 use gantry_state::{Object, Op, State};
 use proptest::collection::vec;
@@ -77,18 +77,18 @@ fn replicas_that_would_lose_something_stay() {
     let port = json!({ "target": 80, "published": 80, "protocol": "tcp", "mode": "host" });
     host_port.ports.push(serde_json::from_value(port).expect("a port"));
     for (spec, expected) in [
-        (host_network, Some(Immovable::NodeAddress)),
-        (host_port, Some(Immovable::NodeAddress)),
+        (host_network, Some(NotRelocatable::NodeAddress)),
+        (host_port, Some(NotRelocatable::NodeAddress)),
         (spec(), None),
-        (job, Some(Immovable::Job)),
-        (stateful, Some(Immovable::Stateful)),
-        (scratch, Some(Immovable::SharedVolume)),
+        (job, Some(NotRelocatable::Job)),
+        (stateful, Some(NotRelocatable::Stateful)),
+        (scratch, Some(NotRelocatable::SharedVolume)),
         (safe, None),
     ] {
         let mut state = cluster(&[&[]]);
         deploy(&mut state, 1, &spec, &[1]);
         let mut running = state.replica(ReplicaId(1)).expect("it runs").clone();
-        assert_eq!(check_movable(&state, &running).err(), expected);
+        assert_eq!(check_relocatable(&state, &running).err(), expected);
         running
             .extra
             .metadata
@@ -96,8 +96,8 @@ fn replicas_that_would_lose_something_stay() {
             .set
             .insert("karpenter.sh/do-not-disrupt".to_string(), "true".to_string());
         assert_eq!(
-            check_movable(&state, &running),
-            Err(expected.unwrap_or(Immovable::Disabled))
+            check_relocatable(&state, &running),
+            Err(expected.unwrap_or(NotRelocatable::Disabled))
         );
     }
 }
@@ -122,11 +122,11 @@ fn pods_with_volumes_that_are_deleted_with_them_stay() {
         .spec
         .mounts
         .push(serde_json::from_value(mount).expect("a mount"));
-    let stays = Err(Immovable::SharedVolume);
+    let stays = Err(NotRelocatable::SharedVolume);
     for (id, spec, expected) in [(1, plain, Ok(())), (2, database, stays), (3, ephemeral, stays)] {
         deploy(&mut state, id, &spec, &[1]);
         assert_eq!(
-            check_movable(&state, state.replica(ReplicaId(id)).expect("it runs")),
+            check_relocatable(&state, state.replica(ReplicaId(id)).expect("it runs")),
             expected,
             "service {id}"
         );
@@ -158,7 +158,10 @@ fn a_lack_of_room_has_a_reason() {
     assert_eq!(room(&state, &sized(3000)), Err(NoRoom::NoTarget));
     let mut low = sized(3000);
     low.placement.priority = -1;
-    assert_eq!(room(&state, &low), Err(NoRoom::Immovable(Immovable::HigherPriority)));
+    assert_eq!(
+        room(&state, &low),
+        Err(NoRoom::NotRelocatable(NotRelocatable::HigherPriority))
+    );
 }
 
 #[test]
@@ -245,10 +248,10 @@ proptest! {
         prop_assert_eq!(&cache, &SchedulerCache::from_state(&state));
         for planned in plan.moves.iter().rev() {
             prop_assert!(plan.emptied.contains(&planned.from) && plan.staying.contains_key(&planned.to));
-            prop_assert!(cache.assume_move(planned, NOW));
+            prop_assert!(cache.assume_relocation(planned, NOW));
         }
         for (node, reason) in &plan.staying {
-            if let StayReason::NoTarget(replica) | StayReason::Spread(replica) | StayReason::Immovable(replica, _) = reason {
+            if let StayReason::NoTarget(replica) | StayReason::Spread(replica) | StayReason::NotRelocatable(replica, _) = reason {
                 prop_assert_eq!(state.replica(*replica).and_then(|replica| replica.node), Some(*node));
             }
         }

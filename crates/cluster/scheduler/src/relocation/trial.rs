@@ -13,8 +13,8 @@ use crate::allocation::Allocation;
 use crate::cache::SchedulerCache;
 use crate::context::score::{Candidate, affinity_part, is_avoided};
 use crate::filter::FilterFailure;
-use crate::movable::Immovable;
 use crate::node_usage::Occupancy;
+use crate::relocatable::NotRelocatable;
 use crate::request::Request;
 
 /// Measured usage may fill this share of a target, which is below the level at which a node is relieved.
@@ -31,7 +31,7 @@ pub(super) type Amounts = [u64; 2];
 
 /// One move of a plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Move {
+pub struct PlannedRelocation {
     /// The request for the successor, which has the ID, service and slot of the replica that moves.
     pub request: Request,
     /// The node that it leaves.
@@ -43,7 +43,7 @@ pub struct Move {
 impl SchedulerCache {
     /// Changes the cache as if the move had ended, for previews and benchmarks. The replica keeps its ID. Returns false, and changes
     /// nothing, if the scheduler would not place the successor on the target.
-    pub fn assume_move(&mut self, planned: &Move, now: Timestamp) -> bool {
+    pub fn assume_relocation(&mut self, planned: &PlannedRelocation, now: Timestamp) -> bool {
         let Some(before) = self.allocations.get(planned.request.replica) else {
             return false;
         };
@@ -111,7 +111,7 @@ impl Occupant {
 /// The replicas that a node had at the start of the trial, and those that were moved to it.
 struct Listing {
     occupants: Vec<Rc<Occupant>>,
-    accepts_moves: bool,
+    accepts_relocations: bool,
 }
 
 /// A change to the cache that can be taken back.
@@ -211,13 +211,13 @@ impl<'a> Trial<'a> {
                 continue;
             };
             if required.contains(&held.service) {
-                resident.immovable.get_or_insert(Immovable::Required);
+                resident.obstacle.get_or_insert(NotRelocatable::Required);
             }
             occupants.push(Rc::new(Occupant::new(resident, held)));
         }
         Listing {
             occupants,
-            accepts_moves: self.source.accepts_moves(id, self.now),
+            accepts_relocations: self.source.accepts_relocations(id, self.now),
         }
     }
 
@@ -248,12 +248,12 @@ impl<'a> Trial<'a> {
     }
 
     /// Moves a replica to the best of the nodes that `is_allowed` accepts.
-    pub(super) fn try_move(
+    pub(super) fn try_relocation(
         &mut self,
         occupant: &Rc<Occupant>,
         purpose: Purpose,
         is_allowed: impl Fn(NodeIx) -> bool,
-    ) -> Option<Move> {
+    ) -> Option<PlannedRelocation> {
         let request = occupant.resident.successor.as_ref()?;
         let before = self.cache.allocations.get(request.replica)?;
         let mut attempts = 0;
@@ -261,13 +261,13 @@ impl<'a> Trial<'a> {
             if !is_allowed(target) || !self.has_room(target, occupant, purpose) {
                 continue;
             }
-            let planned = Move {
+            let planned = PlannedRelocation {
                 request: request.clone(),
                 from: self.id_of(occupant.held.node),
                 to: self.id_of(target),
             };
             self.work += self.cache.nodes.len();
-            if self.cache.assume_move(&planned, self.now) {
+            if self.cache.assume_relocation(&planned, self.now) {
                 self.listing(target).occupants.push(Rc::clone(occupant));
                 self.steps.push(Step {
                     replica: request.replica,
@@ -358,7 +358,7 @@ impl<'a> Trial<'a> {
             .map(|other| other.excess)
             .fold(occupant.demand(), add);
         // A busy CPU is no reason to leave a replica pending.
-        listing.accepts_moves && memory <= hot.memory_free && (cpu <= hot.cpu_free || purpose == Purpose::Room)
+        listing.accepts_relocations && memory <= hot.memory_free && (cpu <= hot.cpu_free || purpose == Purpose::Room)
     }
 }
 

@@ -13,17 +13,17 @@ use std::rc::Rc;
 use gantry_model::{NodeId, ServiceId, Timestamp};
 
 use super::residents::Residents;
-use super::trial::{Amounts, Move, Occupant, Purpose, Trial, dominant_share, is_shortage};
+use super::trial::{Amounts, Occupant, PlannedRelocation, Purpose, Trial, dominant_share, is_shortage};
 use crate::NodeIx;
 use crate::cache::SchedulerCache;
 use crate::context::SchedulingContext;
-use crate::movable::Immovable;
 use crate::node_usage::NodeUsage;
+use crate::relocatable::NotRelocatable;
 use crate::request::Request;
 use crate::reservation::Reservation;
 
 /// The most moves for one pending replica.
-pub const ROOM_MOVES_MAX: usize = 16;
+pub const ROOM_RELOCATIONS_MAX: usize = 16;
 
 /// Moves tried on one node. That covers all subsets of eight replicas.
 const ATTEMPTS_PER_NODE: usize = 256;
@@ -37,7 +37,7 @@ pub struct RoomPlan {
     /// The node on which it then fits.
     pub node: NodeId,
     /// The moves off that node. There are none if it fits already, or once terminating replicas have exited.
-    pub moves: Vec<Move>,
+    pub moves: Vec<PlannedRelocation>,
 }
 
 /// Why no moves make room. The later variants came closer. No message names another replica.
@@ -51,9 +51,9 @@ pub enum NoRoom {
     Gang,
     /// The replicas that may move do not free enough.
     #[error("a replica that would have to move {0}")]
-    Immovable(Immovable),
+    NotRelocatable(NotRelocatable),
     /// Their successors do not fit.
-    #[error("the replicas that would have to move fit on no other node, or are more than {ROOM_MOVES_MAX}")]
+    #[error("the replicas that would have to move fit on no other node, or are more than {ROOM_RELOCATIONS_MAX}")]
     NoTarget,
     /// The search has ended early.
     #[error("the search has reached its work limit")]
@@ -62,7 +62,7 @@ pub enum NoRoom {
 
 impl SchedulerCache {
     /// Plans the fewest moves after which the request fits. It may be that of a hypothetical replica. To plan for several,
-    /// [assume](Self::assume_move) the moves and place the request before the next one.
+    /// [assume](Self::assume_relocation) the moves and place the request before the next one.
     ///
     /// # Errors
     /// Returns why no moves were found.
@@ -144,7 +144,7 @@ struct Search<'a> {
     /// The request's own service, and those that it must be near.
     exempt: Vec<ServiceId>,
     /// The moves of the current branch.
-    moves: Vec<Move>,
+    moves: Vec<PlannedRelocation>,
     best: Option<RoomPlan>,
     /// Moves tried on the current node.
     attempts: usize,
@@ -155,7 +155,7 @@ impl Search<'_> {
     fn moves_max(&self) -> usize {
         self.best
             .as_ref()
-            .map_or(ROOM_MOVES_MAX, |best| best.moves.len().saturating_sub(1))
+            .map_or(ROOM_RELOCATIONS_MAX, |best| best.moves.len().saturating_sub(1))
     }
 
     fn fits(&self, node: NodeIx) -> bool {
@@ -200,7 +200,7 @@ impl Search<'_> {
             Ok(movers)
         } else {
             let cause = first_obstacle.filter(|_| self.fits_without(node, &staying));
-            Err(cause.map_or(NoRoom::NoNode, NoRoom::Immovable))
+            Err(cause.map_or(NoRoom::NoNode, NoRoom::NotRelocatable))
         };
         self.trial.revert(checkpoint);
         result
@@ -231,7 +231,7 @@ impl Search<'_> {
             }
             self.attempts += 1;
             let checkpoint = self.trial.checkpoint();
-            if let Some(planned) = self.trial.try_move(mover, Purpose::Room, |_| true) {
+            if let Some(planned) = self.trial.try_relocation(mover, Purpose::Room, |_| true) {
                 self.moves.push(planned);
                 self.descend(node, &movers[index + 1..]);
                 self.moves.pop();
@@ -249,12 +249,12 @@ fn shortfall(used: &NodeUsage, needed: &Reservation) -> Amounts {
 }
 
 /// Returns why the replica may not move for this reservation.
-fn obstacle(occupant: &Occupant, needed: &Reservation) -> Option<Immovable> {
+fn obstacle(occupant: &Occupant, needed: &Reservation) -> Option<NotRelocatable> {
     let outranks = occupant.held.reservation.priority > needed.priority;
     occupant
         .resident
-        .immovable
-        .or(outranks.then_some(Immovable::HigherPriority))
+        .obstacle
+        .or(outranks.then_some(NotRelocatable::HigherPriority))
 }
 
 /// Scores how much of the shortfall a move would cover, in thousandths for each resource. Devices and ports count as one resource.

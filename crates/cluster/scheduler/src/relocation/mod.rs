@@ -12,5 +12,5 @@ mod trial;
 
 pub use consolidate::{ConsolidationOptions, ConsolidationPlan, StayReason, preview_consolidation};
 pub use residents::{Resident, Residents, StoredResidents};
-pub use room::{NoRoom, ROOM_MOVES_MAX, RoomPlan};
-pub use trial::Move;
+pub use room::{NoRoom, ROOM_RELOCATIONS_MAX, RoomPlan};
+pub use trial::PlannedRelocation;

@@ -216,7 +216,7 @@ impl LocalVolumes {
     }
 
     /// Converts an owner's anonymous volumes to named volumes, so that they outlive it. Returns their names.
-    fn promote_anonymous(&self, owner: ReplicaId) -> Result<Vec<String>, ApiError> {
+    fn convert_anonymous(&self, owner: ReplicaId) -> Result<Vec<String>, ApiError> {
         let dir = self.owned(owner);
         let kept = self.data_dir.join("volumes");
         let mut names = Vec::new();
@@ -703,7 +703,7 @@ impl Volumes for LocalVolumes {
     }
 
     async fn retain_anonymous(&self, replica: ReplicaId) -> Result<(), ApiError> {
-        self.run(move |own| own.promote_anonymous(replica).map(drop)).await
+        self.run(move |own| own.convert_anonymous(replica).map(drop)).await
     }
 
     async fn delete_anonymous(&self, owner: ReplicaId) -> Result<(), ApiError> {
@@ -715,7 +715,7 @@ impl Volumes for LocalVolumes {
                     let _ = gantry_sys::tree::remove_all(volume.path());
                 }
             }
-            for name in own.promote_anonymous(owner)? {
+            for name in own.convert_anonymous(owner)? {
                 own.delete_named(&name)
                     .map_err(|failure| to_api_error(&name, failure))?;
             }

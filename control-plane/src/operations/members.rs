@@ -168,7 +168,7 @@ pub async fn change(context: &Context, request: &ChangeServerRequest) -> Result<
                 "no action specified",
             ));
         }
-        Action::Promote => raft.promote(find(context, &request.server)?).await?,
+        Action::Promote => raft.promote_learner(find(context, &request.server)?).await?,
         Action::Demote => raft.demote(find(context, &request.server)?).await?,
         Action::Remove => {
             let removed = find(context, &request.server)?;
@@ -225,7 +225,7 @@ async fn add(context: &Context, request: &ChangeServerRequest) -> Result<(), Api
     }
     let voters = context.raft.members().voters().count();
     if voters < VOTERS_AUTOMATIC_MAX {
-        context.raft.promote(id).await?;
+        context.raft.promote_learner(id).await?;
     }
     Ok(())
 }

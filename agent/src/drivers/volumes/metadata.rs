@@ -192,7 +192,7 @@ pub(crate) fn write(dir: &Path, volume: &MovedVolume) -> io::Result<()> {
     if !volume.files.contains_key(USED) {
         fs::write(dir.join(USED), "null")?;
     }
-    shipped::adopt(dir, &volume.name, &volume.purpose)
+    shipped::record_purpose(dir, &volume.name, &volume.purpose)
 }
 
 /// Reads the labels of the volume in `dir`. A backup needs no ID mapping, because owners are stored as containers see them.

@@ -57,7 +57,7 @@ pub(super) fn purpose(dir: &Path) -> io::Result<String> {
 }
 
 /// Records the purpose of a volume that has arrived from another node, which is not trusted to choose a bind source.
-pub(super) fn adopt(dir: &Path, name: &str, purpose: &str) -> io::Result<()> {
+pub(super) fn record_purpose(dir: &Path, name: &str, purpose: &str) -> io::Result<()> {
     let data = dir.join("_data");
     let is_plain = fs::symlink_metadata(data.join(PROJECT_CONTENT))
         .map_or(true, |metadata| metadata.is_file() || metadata.is_dir());

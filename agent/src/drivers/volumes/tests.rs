@@ -127,7 +127,7 @@ fn a_shared_volume_is_found_by_its_owner_and_outlives_it() {
     assert!(Path::new(&known.path).is_dir(), "{}", known.path);
     assert_eq!(fs::read_to_string(own.join("file")).expect("found"), "kept");
     volumes.ensure_anonymous(owner, "/other").expect("created");
-    volumes.promote_anonymous(owner).expect("kept");
+    volumes.convert_anonymous(owner).expect("kept");
     assert!(!volumes.owned(owner).exists());
     let listed = volumes.list(true);
     let names: Vec<(&str, Option<u64>)> = listed
@@ -148,7 +148,7 @@ fn named_volumes_are_listed_labelled_and_deleted() {
     let kept = volumes.owned(ReplicaId(7)).join("@data/_data");
     fs::create_dir_all(&kept).expect("created");
     fs::write(kept.join("file"), "12345").expect("written");
-    volumes.promote_anonymous(ReplicaId(7)).expect("kept");
+    volumes.convert_anonymous(ReplicaId(7)).expect("kept");
     let listed = volumes.list(true);
     let shown: Vec<_> = listed
         .iter()

@@ -113,7 +113,7 @@ impl Check {
             if group.basis() != basis {
                 return Err(ApiError::conflict("", "the service has changed during the check"));
             }
-            group.release(context.env.as_ref(), &candidate, cluster_name.is_none())
+            group.update_image(context.env.as_ref(), &candidate, cluster_name.is_none())
         };
         context.commit(decide).await?;
         Ok(format!("updating to {} ({})", candidate.image, candidate.digest))

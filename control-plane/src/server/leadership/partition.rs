@@ -211,7 +211,7 @@ pub(super) async fn cluster(net: &Arc<Net>, size: u64) -> Vec<Server> {
     for number in 2..=size {
         let id = ServerId(number);
         first.add_server(id, format!("server-{id}")).await.expect("a member");
-        first.promote(id).await.expect("a voter");
+        first.promote_learner(id).await.expect("a voter");
     }
     let record = ClusterRecord {
         name: "test".to_string(),

@@ -90,6 +90,8 @@ pub use storage::usable_copies::{describe_data_holding, is_node_directory};
 pub use storage::volumes::{check_volumes, demand_of_new_slot, unconfirmed_volumes};
 pub use storage::writable_layers::{ANNOTATION_REMOVED, keeps_writable_layers};
 pub use storage::{copies, usable_copies};
-pub use workloads::adoption::{adopters, outlives_service, release, release_obstacle, selects_replica, transfer};
 pub use workloads::cron::{CronRun, cron_run, run_name};
 pub use workloads::delete::deletion_blocker;
+pub use workloads::replica_adoption::{
+    adopters, outlives_service, release_replica, replica_release_obstacle, selects_replica, transfer,
+};

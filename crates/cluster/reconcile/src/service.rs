@@ -13,7 +13,7 @@ use crate::requirements::desired::wanted;
 use crate::rollouts::exposure;
 use crate::scheduling_gates;
 use crate::slots::{drain, eviction, fence, placement_status, preparation, reap, stage};
-use crate::workloads::{adoption, cron, delete, job, orphans, replicated, suspend};
+use crate::workloads::{cron, delete, job, orphans, replica_adoption, replicated, suspend};
 
 /// Interval at which a service that takes part in an adoption is checked again.
 const ADOPTION_RECHECK_INTERVAL: DurationMs = DurationMs::secs(1);
@@ -50,12 +50,12 @@ pub fn reconcile_in_pass(
         builder.requeue_at(view.now);
         return builder.finish_plan();
     }
-    if adoption::release_unselected(&mut builder) || adoption::adopt(&mut builder) {
+    if replica_adoption::release_unselected(&mut builder) || replica_adoption::adopt_replicas(&mut builder) {
         // An adopter that changes its mind does not queue the service that waits for it.
         builder.requeue_at(view.now.after(ADOPTION_RECHECK_INTERVAL));
         return builder.finish_plan();
     }
-    adoption::sync_metadata(&mut builder);
+    replica_adoption::sync_metadata(&mut builder);
     if suspend::stop_undone(&mut builder) {
         return builder.finish_plan();
     }
@@ -65,7 +65,7 @@ pub fn reconcile_in_pass(
         suspend::advance(&mut builder, suspension);
         drain::finish_drained(&mut builder, &wanted);
         reap::reap(&mut builder, &wanted);
-        exposure::release_networks(&mut builder);
+        exposure::remove_unused_networks(&mut builder);
         return builder.finish_plan();
     }
     if !service.is_orphan() && crate::workloads::renumber::keep_best(&mut builder, &wanted) {
@@ -89,7 +89,7 @@ pub fn reconcile_in_pass(
     replicated::scale_in(&mut builder, &wanted);
     drain::finish_drained(&mut builder, &wanted);
     reap::reap(&mut builder, &wanted);
-    exposure::release_networks(&mut builder);
+    exposure::remove_unused_networks(&mut builder);
     place_pending(&mut builder);
     builder.finish_plan()
 }

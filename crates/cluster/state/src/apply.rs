@@ -372,7 +372,7 @@ impl State {
             self.track_faults(node, at, changes);
             self.track_copies(node, at, changes);
             self.track_recoverable(node, at, changes);
-            self.release_deleted_volumes(node, at, changes);
+            self.forget_deleted_volumes(node, at, changes);
             self.track_modified_files(node, at, changes);
         }
         if let Object::Cluster(cluster) = &object {
@@ -390,7 +390,7 @@ impl State {
     pub(crate) fn delete(&mut self, key: &Key, changes: &mut Vec<Change>) {
         let Some(stored) = self.objects.remove(key) else { return };
         self.indexes_mut().remove(&stored.object);
-        self.release_volumes_of(&stored.object, changes);
+        self.forget_volumes_of(&stored.object, changes);
         self.delete_versions_of(&stored.object, changes);
         changes.push(Change {
             revision: self.revision,

@@ -87,7 +87,7 @@ impl State {
                 // The lost history may have moved it to a node that has yet to report.
                 record.is_missing |= record.pinned && record.lost.is_none();
             } else if record.kind == LocalKind::Anonymous && record.fault.is_none() {
-                // The slot's other volumes remain. `release_deleted_volumes` deals with a named one.
+                // The slot's other volumes remain. `forget_deleted_volumes` deals with a named one.
                 record.lineages.remove(&name);
             }
             self.store_volume(record, changes);

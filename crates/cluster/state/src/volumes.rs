@@ -438,8 +438,8 @@ impl State {
         }
     }
 
-    /// Releases the volumes that the node no longer reports. To be called before `node` is stored.
-    pub(crate) fn release_deleted_volumes(&mut self, node: &Node, at: Timestamp, changes: &mut Vec<Change>) {
+    /// Forgets the volumes that the node no longer reports. To be called before `node` is stored.
+    pub(crate) fn forget_deleted_volumes(&mut self, node: &Node, at: Timestamp, changes: &mut Vec<Change>) {
         for record in self.records_deleted_from(node) {
             // The node has renamed it in a history that a recovery has lost.
             if record.is_released() && node.facts.volumes.contains_key(&record.key) {
@@ -482,15 +482,15 @@ impl State {
         records
     }
 
-    /// Releases the data of a node or service that was deleted, and keeps the backup policy of a deleted volume.
-    pub(crate) fn release_volumes_of(&mut self, deleted: &Object, changes: &mut Vec<Change>) {
+    /// Forgets the data of a node or service that was deleted, and keeps the backup policy of a deleted volume.
+    pub(crate) fn forget_volumes_of(&mut self, deleted: &Object, changes: &mut Vec<Change>) {
         if let Object::Volume(record) = deleted
             && let Some(at) = record.deleted_at
         {
             self.keep_recoverable(record, at, changes);
         }
         if let Object::Service(service) = deleted {
-            self.release_anonymous_volumes(service, changes);
+            self.forget_anonymous_volumes(service, changes);
         }
         if let Object::Node(node) = deleted {
             self.abandon_volumes_on(node, changes);
@@ -499,7 +499,7 @@ impl State {
 
     /// Deletes the records of a deleted service's anonymous volumes, but not their data. One that is marked as deleted stays until its
     /// node has removed the data.
-    fn release_anonymous_volumes(&mut self, service: &Service, changes: &mut Vec<Change>) {
+    fn forget_anonymous_volumes(&mut self, service: &Service, changes: &mut Vec<Change>) {
         self.keep_left_volumes(service, changes);
         let prefix = anonymous_service_prefix(service.id);
         let keys: Vec<String> = self

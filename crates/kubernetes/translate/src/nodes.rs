@@ -250,7 +250,7 @@ pub fn adopt_submitted(state: &State, now: Timestamp) -> Transaction {
 
 /// Why a node cannot have the settings of a submitted Node.
 #[derive(Debug, thiserror::Error)]
-enum AdoptionError {
+enum NodeAdoptionError {
     #[error("{0}")]
     Field(FieldError),
     #[error(transparent)]
@@ -258,7 +258,7 @@ enum AdoptionError {
 }
 
 /// Returns a node with the labels, annotations, taints, provider ID and `unschedulable` of a submitted one, or why it cannot have them.
-fn adopted(node: &Node, submitted: &Value) -> Result<Node, AdoptionError> {
+fn adopted(node: &Node, submitted: &Value) -> Result<Node, NodeAdoptionError> {
     let mut node = node.clone();
     node.set_availability(Availability::Active);
     let old = render(&node);
@@ -277,9 +277,9 @@ fn adopted(node: &Node, submitted: &Value) -> Result<Node, AdoptionError> {
     if !submitted.text(PROVIDER_ID).is_empty() {
         new.set(PROVIDER_ID, submitted.text(PROVIDER_ID));
     }
-    edit(&mut node, &old, &new).map_err(AdoptionError::Field)?;
+    edit(&mut node, &old, &new).map_err(NodeAdoptionError::Field)?;
     let valid = node.object_meta().validate();
-    valid.map_err(|found| AdoptionError::Metadata(found.into_error("metadata")))?;
+    valid.map_err(|found| NodeAdoptionError::Metadata(found.into_error("metadata")))?;
     Ok(node)
 }
 

@@ -211,7 +211,7 @@ async fn route(
         let Some(rule) = table.route(&scope, &target, &work)?.cloned() else {
             return Ok(text(StatusCode::NOT_FOUND, "no route matches this host and path"));
         };
-        adopt_conventions(worker, &rule, id, &mut request, &mut progress.trace);
+        apply_conventions(worker, &rule, id, &mut request, &mut progress.trace);
         let computed = Computed::of(&rule, &target, &request, &work)?;
         let matched = Matched {
             worker,
@@ -241,7 +241,7 @@ async fn route(
 }
 
 /// Gives a request the conventions of its rule. One that starts over keeps its `id`.
-fn adopt_conventions<'a>(
+fn apply_conventions<'a>(
     worker: &Worker,
     rule: &Rule,
     id: &'a OnceCell<Box<str>>,

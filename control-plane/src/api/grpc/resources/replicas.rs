@@ -103,7 +103,7 @@ fn own_metadata(state: &State, replica: &Replica, requested: &ObjectMeta) -> Res
     let service = state.service(replica.service);
     let revision = state.revision_without_changes(replica);
     let (service, revision) = service.zip(revision).ok_or_else(|| not_found(requested))?;
-    if service.metadata.single_replica.is_some() && !owners::is_released(service) {
+    if service.metadata.single_replica.is_some() && !owners::has_released_replica(service) {
         let error = ApiError::invalid(replica.object(), "has the metadata of a stored Pod");
         return Err(error.hint("change it through the Kubernetes API"));
     }

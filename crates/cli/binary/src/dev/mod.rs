@@ -3,8 +3,8 @@
 //! **Invariant:** unlike an agent, it stops its containers when it is stopped, or else prints that they keep running.
 //! **Invariant:** it never runs, stops or deletes a member of another cluster.
 
+mod conversion;
 mod dirs;
-mod promote;
 mod server;
 mod stop;
 
@@ -26,8 +26,8 @@ use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
+pub use self::conversion::convert_to_cluster;
 use self::dirs::Dirs;
-pub use self::promote::promote;
 pub use self::server::NAME;
 use crate::daemon::agent::NodeArgs;
 use crate::daemon::{self, LogArgs};

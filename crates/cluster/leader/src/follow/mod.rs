@@ -9,7 +9,7 @@
 //! `shop/web` and `shop/worker` follow `app:stable`, and so form a group. The registry has a new digest.
 //!
 //! 1. [`Group::hold`] finds no rollout in progress, and [`Group::refusal`] that the digest has never failed and the window is open.
-//! 2. A node pulls the image, and [`Group::release`] stores a revision of both services and a release of `shop`.
+//! 2. A node pulls the image, and [`Group::update_image`] stores a revision of both services and a release of `shop`.
 //! 3. `worker` crashes. [`Group::conclude`] rolls both back, and both skip the digest from now on.
 
 mod outcome;
@@ -267,7 +267,7 @@ impl<'a> Group<'a> {
     ///
     /// # Errors
     /// Fails if there is a [hold](Self::hold) or a [refusal](Self::refusal), or a member is not admissible with the image.
-    pub fn release(&self, env: &dyn Env, candidate: &Candidate, is_pulled: bool) -> Result<Decision, ApiError> {
+    pub fn update_image(&self, env: &dyn Env, candidate: &Candidate, is_pulled: bool) -> Result<Decision, ApiError> {
         let Candidate { image, digest } = candidate;
         if let Some(reason) = self.hold().or_else(|| self.refusal(candidate, env.now())) {
             return Err(ApiError::conflict("", reason));

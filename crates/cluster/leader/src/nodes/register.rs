@@ -19,7 +19,7 @@ use super::info::{NAME_BYTES_MAX, NodeInfo, is_valid_name};
 use super::{csi, declared, static_addresses};
 use crate::record_once;
 use crate::tasks::machines::pool_labels;
-use crate::volume_moves::adoption::compare_report;
+use crate::volume_moves::copy_adoption::compare_report;
 use crate::writes::unchanged;
 
 /// A batch of nodes registered in one transaction.

@@ -10,7 +10,7 @@ use gantry_model::object::Service;
 use gantry_model::resource::{OwnerReference, ResourceKey};
 use gantry_state::{Key, Object, State, Transaction};
 
-use crate::admission::owners::{metadata, released_service, retain_owners};
+use crate::admission::owners::{metadata, retain_owners, service_of_released_replica};
 use crate::admission::{TransactionBuilder, deletion, policy, resources, unchanged};
 
 /// Maximum number of objects that one transaction of a collector changes.
@@ -111,7 +111,7 @@ fn collect(state: &State, env: &dyn Env, key: &Key, may_delete: &dyn Fn(&Key) ->
     let object: &Object = &state.get(key)?.object;
     let exists = |owner: &OwnerReference| state.has_uid(owner.uid);
     let is_kept = if let Object::Replica(replica) = object {
-        match released_service(state, replica).filter(|_| !replica.metadata().owners.iter().any(exists)) {
+        match service_of_released_replica(state, replica).filter(|_| !replica.metadata().owners.iter().any(exists)) {
             Some(service) => {
                 return (!service.deleting && may_delete(key))
                     .then(|| delete_service(state, env, service).requiring(unchanged(state, key.clone())));

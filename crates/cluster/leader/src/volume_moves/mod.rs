@@ -4,7 +4,7 @@
 //! **Invariant:** every step is a function of the stored state, so a new leader continues where the last one stopped.
 //! Out of scope: stopping and placing the users of the volumes (`reconcile`).
 
-pub(crate) mod adoption;
+pub(crate) mod copy_adoption;
 mod drain;
 mod phases;
 mod reclaim_policy;
@@ -115,16 +115,18 @@ impl VolumeMover {
         let state = view.state;
         let now = view.now;
         let nodes = || self.nodes.iter().filter_map(|id| state.node(*id));
-        let mut step = nodes().find_map(|node| recovery::adopt(state, now, node)).or_else(|| {
-            state
-                .volume_moves()
-                .find_map(|volume_move| phases::advance(view, volume_move))
-        });
+        let mut step = nodes()
+            .find_map(|node| recovery::store_lost_move(state, now, node))
+            .or_else(|| {
+                state
+                    .volume_moves()
+                    .find_map(|volume_move| phases::advance(view, volume_move))
+            });
         if step.is_none() && is_scan_due {
-            step = adoption::reconcile(state, now, fresh_id)
+            step = copy_adoption::reconcile(state, now, fresh_id)
                 .or_else(|| {
                     let mut moves = state.volume_moves();
-                    moves.find_map(|record| adoption::leave_excluded_node(state, now, record, fresh_id))
+                    moves.find_map(|record| copy_adoption::leave_excluded_node(state, now, record, fresh_id))
                 })
                 .or_else(|| nodes().find_map(|node| drain::start(state, now, node, fresh_id)))
                 .or_else(|| self.follow_policies(state, now, fresh_id))

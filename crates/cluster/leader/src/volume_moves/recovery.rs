@@ -15,7 +15,7 @@
 //! | sealed | down | waits, because beta may have activated its copy and written to it |
 //! | no report | has activated its copy | waits, by the invariant |
 //!
-//! If the backup is older than the move, the state does not know it. Alpha's seal would then stay for ever, so [`adopt`] stores the move
+//! If the backup is older than the move, the state does not know it. Alpha's seal would then stay for ever, so [`store_lost_move`] stores the move
 //! from alpha's report.
 
 use gantry_model::csi::TAINT_OUT_OF_SERVICE;
@@ -86,7 +86,7 @@ fn suspend_move(state: &State, now: Timestamp, record: &VolumeMove) -> Option<Tr
 }
 
 /// Stores a move that began in the lost history, if the node holds something for it that only the leader can release.
-pub(super) fn adopt(state: &State, now: Timestamp, node: &Node) -> Option<Transaction> {
+pub(super) fn store_lost_move(state: &State, now: Timestamp, node: &Node) -> Option<Transaction> {
     let was_recovered = state.recovery().is_some();
     if !was_recovered {
         return None;

@@ -84,7 +84,7 @@ pub(super) fn maintain(state: &State, now: Timestamp, record: &VolumeMove) -> Op
         return None;
     }
     let failure = match check_automatic_promotion(state, now, record, target) {
-        Ok(true) => return Some(promote(state, now, record.clone())),
+        Ok(true) => return Some(promote_standby(state, now, record.clone())),
         Ok(false) => problem_of_target(state, record, target),
         Err(reason) => Some(format!("not promoted automatically: {reason}")),
     };
@@ -110,7 +110,7 @@ fn problem_of_target(state: &State, record: &VolumeMove, target: &Node) -> Optio
 }
 
 /// Begins the promotion of a complete copy.
-pub(crate) fn promote(state: &State, now: Timestamp, mut record: VolumeMove) -> Transaction {
+pub(crate) fn promote_standby(state: &State, now: Timestamp, mut record: VolumeMove) -> Transaction {
     record.taken_at = state.standby_taken_at(&record);
     record.failure = None;
     writes::enter(state, now, &record, MovePhase::Stopping)
@@ -245,7 +245,7 @@ fn is_abandoned(state: &State, record: &VolumeMove) -> bool {
 
 /// Why a standby copy is not promoted.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum PromotionError {
+pub(crate) enum StandbyPromotionError {
     #[error("a move of the volumes has no outcome yet")]
     MovePending,
     #[error("there is no complete copy")]
@@ -274,7 +274,7 @@ fn check_automatic_promotion(
     now: Timestamp,
     record: &VolumeMove,
     target: &Node,
-) -> Result<bool, PromotionError> {
+) -> Result<bool, StandbyPromotionError> {
     let Some(source) = state.node(record.transfer.source) else {
         return Ok(false);
     };
@@ -286,11 +286,11 @@ fn check_automatic_promotion(
     };
     let mut moves = record.keys.iter().filter_map(|key| state.move_of(key));
     if moves.any(|other| !other.phase.has_outcome()) {
-        return Err(PromotionError::MovePending);
+        return Err(StandbyPromotionError::MovePending);
     }
     check_missing_writes(state, record, source, max_age)?;
     if let Some(replica) = unfenced_user(state, source.id, &record.keys) {
-        return Err(PromotionError::UserUnfenced {
+        return Err(StandbyPromotionError::UserUnfenced {
             replica: replica.object(),
         });
     }
@@ -306,15 +306,18 @@ fn check_missing_writes(
     record: &VolumeMove,
     source: &Node,
     max_age: DurationMs,
-) -> Result<(), PromotionError> {
+) -> Result<(), StandbyPromotionError> {
     let node = source.name.clone();
-    match MissingWrites::of(state, record).ok_or(PromotionError::NoCompleteCopy)? {
+    match MissingWrites::of(state, record).ok_or(StandbyPromotionError::NoCompleteCopy)? {
         MissingWrites::None => Ok(()),
-        MissingWrites::UntilPlannedStop(stop) => Err(PromotionError::PlannedStop { node, stop }),
-        MissingWrites::UntilFailure(age) if age > max_age => Err(PromotionError::TooOld { age, node, max_age }),
+        MissingWrites::UntilPlannedStop(stop) => Err(StandbyPromotionError::PlannedStop { node, stop }),
+        MissingWrites::UntilFailure(age) if age > max_age => Err(StandbyPromotionError::TooOld { age, node, max_age }),
         MissingWrites::UntilFailure(_) => {
             let mut users = volumes(state, record).flat_map(|volume| state.users_of(volume));
-            users.any(wants_replicas).then_some(()).ok_or(PromotionError::NoUsers)
+            users
+                .any(wants_replicas)
+                .then_some(())
+                .ok_or(StandbyPromotionError::NoUsers)
         }
     }
 }
@@ -335,13 +338,13 @@ fn promote_max_age(state: &State, record: &VolumeMove) -> Option<DurationMs> {
 }
 
 /// Checks that the copy has every volume of the users that is not lost, and that they can run after its promotion.
-pub(crate) fn check_target(state: &State, record: &VolumeMove, target: &Node) -> Result<(), PromotionError> {
+pub(crate) fn check_target(state: &State, record: &VolumeMove, target: &Node) -> Result<(), StandbyPromotionError> {
     let has_fault = volumes(state, record).any(|volume| volume.fault.is_some());
     for volume in volumes(state, record) {
         let group = MoveGroup::to_replace(state, volume)?;
         let mut not_copied = group.keys.difference(&record.keys);
         if let Some(key) = not_copied.find(|key| state.volume_node(key).is_some()) {
-            return Err(PromotionError::MissingVolume { key: key.clone() });
+            return Err(StandbyPromotionError::MissingVolume { key: key.clone() });
         }
         // A fault counts as a dispute, but a promotion is its remedy.
         if !has_fault {

@@ -44,7 +44,7 @@ pub enum Step {
 /// Replaces the record of a deleted claim's volume by one under `key`, a [released key](gantry_model::claim_volumes::released_key).
 /// `size` is what the claim had requested. With `is_deleted`, its data is then removed.
 #[must_use]
-pub fn release(
+pub fn release_claim_volume(
     state: &State,
     now: Timestamp,
     record: &VolumeRecord,

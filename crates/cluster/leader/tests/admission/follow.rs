@@ -67,7 +67,7 @@ fn update(cluster: &mut Cluster, image: &str, digit: &str) -> Result<(), ApiErro
         image: image.to_string(),
         digest: digest(digit),
     };
-    let decision = group(cluster).release(&cluster.env, &candidate, true)?;
+    let decision = group(cluster).update_image(&cluster.env, &candidate, true)?;
     cluster.commit(&decision.transaction);
     Ok(())
 }
@@ -316,7 +316,9 @@ fn a_namespace_may_use_an_image_without_a_tag_only_if_the_update_has_pulled_it()
         digest: digest("2"),
     };
     for is_pulled in [true, false] {
-        let decision = group(&cluster).release(&cluster.env, &candidate, is_pulled).unwrap();
+        let decision = group(&cluster)
+            .update_image(&cluster.env, &candidate, is_pulled)
+            .unwrap();
         let checked = image_access::check_use(&cluster.state, &decision.transaction);
         assert_eq!(checked.is_ok(), is_pulled, "{checked:?}");
     }

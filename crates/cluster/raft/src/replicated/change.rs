@@ -73,7 +73,7 @@ impl Replicated {
     ///
     /// # Errors
     /// See [`ChangeError`].
-    pub async fn promote(&self, id: ServerId) -> Result<(), ChangeError> {
+    pub async fn promote_learner(&self, id: ServerId) -> Result<(), ChangeError> {
         self.change(Change::Promote { id: id.0 }).await
     }
 
@@ -131,7 +131,7 @@ impl Inner {
         let members = self.current_members();
         match change {
             Change::Add { id, address } => self.add(&members, id, address).await,
-            Change::Promote { id } => self.promote(&members, id, deadline).await,
+            Change::Promote { id } => self.promote_learner(&members, id, deadline).await,
             Change::Demote { id } => match members.get(ServerId(id)).map(|member| member.voting) {
                 None => Attempt::Failed(ChangeError::NotFound(ServerId(id))),
                 Some(Voting::Learner) => Attempt::Done(()),
@@ -162,7 +162,7 @@ impl Inner {
         }
     }
 
-    async fn promote(&self, members: &Members, id: u64, deadline: Deadline) -> ChangeAttempt {
+    async fn promote_learner(&self, members: &Members, id: u64, deadline: Deadline) -> ChangeAttempt {
         let server_id = ServerId(id);
         match members.get(server_id).map(|member| member.voting) {
             None => return Attempt::Failed(ChangeError::NotFound(server_id)),

@@ -131,7 +131,7 @@ impl Cluster {
         for number in 2..=count {
             cluster.start(id(number)).await;
             first.add_server(id(number), format!("server-{number}")).await.unwrap();
-            first.promote(id(number)).await.unwrap();
+            first.promote_learner(id(number)).await.unwrap();
         }
         cluster.leader().await;
         cluster

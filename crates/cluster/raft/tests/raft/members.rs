@@ -16,8 +16,8 @@ async fn one_server_grows_to_three_and_the_first_leaves_under_load() {
         cluster.start(id(number)).await;
         // Call an existing member, since the new server does not know any peers yet.
         first.add_server(id(number), format!("server-{number}")).await.unwrap();
-        first.promote(id(number)).await.unwrap();
-        first.promote(id(number)).await.unwrap();
+        first.promote_learner(id(number)).await.unwrap();
+        first.promote_learner(id(number)).await.unwrap();
     }
     writer.await.unwrap();
     let third = cluster.server(id(3));
@@ -52,7 +52,7 @@ async fn demoted_server_replicates_as_a_learner() {
         follower.transfer_leader(Some(leader)).await,
         Err(ChangeError::NotVoter(leader))
     );
-    follower.promote(leader).await.unwrap();
+    follower.promote_learner(leader).await.unwrap();
     eventually("promotion", || async {
         (member(&follower) == Some(Voting::Voter)).then_some(())
     })
@@ -66,7 +66,7 @@ async fn invalid_changes_are_rejected_with_the_reason() {
     let only = cluster.server(id(1));
     assert_eq!(only.remove(id(1)).await, Err(ChangeError::LastVoter(id(1))));
     assert_eq!(only.demote(id(1)).await, Err(ChangeError::LastVoter(id(1))));
-    assert_eq!(only.promote(id(9)).await, Err(ChangeError::NotFound(id(9))));
+    assert_eq!(only.promote_learner(id(9)).await, Err(ChangeError::NotFound(id(9))));
     assert_eq!(only.transfer_leader(None).await, Err(ChangeError::NoSuccessor));
     assert_eq!(
         only.transfer_leader(Some(id(9))).await,
@@ -82,7 +82,7 @@ async fn unreachable_learner_is_not_promoted() {
     put_all(&only, 1..=1100).await;
     only.add_server(id(7), "nowhere").await.unwrap();
     assert!(matches!(
-        only.promote(id(7)).await,
+        only.promote_learner(id(7)).await,
         Err(ChangeError::Lagging { .. } | ChangeError::NoLeader { .. })
     ));
     assert_eq!(only.members().get(id(7)).unwrap().voting, Voting::Learner);

@@ -50,7 +50,7 @@ async fn a_new_server_starts_from_a_snapshot_and_restarts_from_its_own() {
     put_all(&first, 1..=300).await;
     cluster.start(id(2)).await;
     first.add_server(id(2), "server-2").await.unwrap();
-    first.promote(id(2)).await.unwrap();
+    first.promote_learner(id(2)).await.unwrap();
     cluster.converged().await;
     cluster.stop(id(2)).await;
     assert_eq!(

@@ -66,7 +66,7 @@ fn retain_networks(before: &Service, after: &mut Service) {
 }
 
 /// Removes the networks and aliases that the spec no longer has, once no rollout needs them.
-pub(crate) fn release_networks(builder: &mut PlanBuilder<'_>) {
+pub(crate) fn remove_unused_networks(builder: &mut PlanBuilder<'_>) {
     let service = builder.service;
     let state = builder.view.state;
     if outdated_networks(service).next().is_none() {

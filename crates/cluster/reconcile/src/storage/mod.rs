@@ -12,7 +12,7 @@ pub(crate) mod joins;
 pub(crate) mod move_error;
 pub(crate) mod move_group;
 pub(crate) mod pod_claims;
-pub(crate) mod released;
+pub(crate) mod released_volumes;
 pub mod usable_copies;
 pub(crate) mod volumes;
 pub(crate) mod writable_layers;

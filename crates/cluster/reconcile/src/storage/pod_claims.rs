@@ -14,7 +14,7 @@ use gantry_scheduler::{VolumeDemand, satisfies_any};
 use gantry_state::{Key, Precondition, State, VolumeClaim};
 
 use crate::names::display_name;
-use crate::storage::{csi_placement, released, volumes};
+use crate::storage::{csi_placement, released_volumes, volumes};
 
 /// Explains that a claim that all pods of a service name does not exist.
 pub(crate) fn service_gate(state: &State, service: &Service) -> Option<Explanation> {
@@ -66,7 +66,7 @@ pub(crate) fn ephemeral_gate(state: &State, spec: &ServiceSpec, replica: Replica
                 "that of an earlier pod is deleted when the pod has exited; delete any other, or rename the volume",
             );
         }
-        let earlier = released::records(state, &volume);
+        let earlier = released_volumes::records(state, &volume);
         let is_renamed = state
             .volume(&volume)
             .is_some_and(|record| record.renamed_from.is_some());
@@ -247,7 +247,7 @@ pub(crate) fn restrict(state: &State, spec: &ServiceSpec, replica: &Replica, dem
     csi_placement::restrict(state, spec, replica, demand);
     for claim in spec.ephemeral_claims(replica.id, replica.slot) {
         let home = state.volume_node(&claim.volume);
-        let occupied = released::occupied_nodes(state, &claim.volume);
+        let occupied = released_volumes::occupied_nodes(state, &claim.volume);
         if home.is_some() || !occupied.is_empty() {
             let all = || state.nodes().map(|node| node.id).collect();
             let nodes = demand.nodes.get_or_insert_with(all);
@@ -324,10 +324,12 @@ fn earlier_volume_gate(
         Slot::Node(node) => record.node == node,
         Slot::Index(_) => {
             let is_removal_due = record.deleted_at.is_some() && state.is_ready(record.node);
-            released::is_new(state, volume) && (is_removal_due || !has_other_node())
+            released_volumes::is_new(state, volume) && (is_removal_due || !has_other_node())
         }
     };
-    let record = released::records(state, &volume.name).into_iter().find(blocks)?;
+    let record = released_volumes::records(state, &volume.name)
+        .into_iter()
+        .find(blocks)?;
     let node = &state.node(record.node)?.name;
     let (_, claim) = claim_of(&volume.name)?;
     Some(match record.deleted_at {

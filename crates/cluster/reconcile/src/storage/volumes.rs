@@ -32,7 +32,7 @@ use gantry_scheduler::{Tenant, VolumeDemand, eligible, may_stay, meets_constrain
 use gantry_state::{State, VolumeClaim};
 
 use crate::storage::usable_copies::SpareCopy;
-use crate::storage::{copies, csi_placement, joins, released};
+use crate::storage::{copies, csi_placement, joins, released_volumes};
 pub use conflicts::check_volumes;
 
 /// The opt-out that messages recommend.
@@ -149,7 +149,7 @@ impl<'a> Group<'a> {
             return None;
         }
         // On these nodes the name is that of a deleted Kubernetes claim's volume.
-        let occupied = released::occupied_nodes(self.state, &claim.name);
+        let occupied = released_volumes::occupied_nodes(self.state, &claim.name);
         // A node that the constraints allow is preferred to one with a more recent volume.
         self.state
             .nodes()
@@ -408,7 +408,7 @@ pub(crate) fn demand(
     let own = slot_claims(state, service, spec, slot);
     let claims = group.claims(slot);
     // A Kubernetes claim that was created again has nothing to do with the predecessor's data.
-    let predecessor = predecessor.filter(|_| !own.iter().any(|claim| released::is_new(state, claim)));
+    let predecessor = predecessor.filter(|_| !own.iter().any(|claim| released_volumes::is_new(state, claim)));
     let existing = locate_all(&group, &claims, &own, predecessor);
     let required = required_node(&group, &existing, slot);
     let nodes = match (joined, required) {
@@ -425,7 +425,7 @@ pub(crate) fn demand(
     let previous_node = predecessor.and_then(|previous| previous.node);
     let preferred = required.or(existing.first().map(|data| data.node)).or(previous_node);
     let demand = VolumeDemand {
-        nodes: released::without_occupied(state, &claims, nodes),
+        nodes: released_volumes::without_occupied(state, &claims, nodes),
         keys: claims.iter().map(|claim| claim.key.clone()).collect(),
         exclusive_keys: Vec::new(),
         reserved: group.reserved(),
@@ -600,7 +600,7 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Hint)
         } else {
             "is down"
         };
-        let standby = promotion_obstacle(state, replica, spec).unwrap_or_default();
+        let standby = standby_promotion_obstacle(state, replica, spec).unwrap_or_default();
         return Some((
             format!("waiting for node {name}, which {status}: pinned by {what}{standby}"),
             hint!(
@@ -632,7 +632,7 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Hint)
 }
 
 /// The clause that explains why a standby copy has not replaced the replica's volumes, if its policy promises that.
-fn promotion_obstacle(state: &State, replica: &Replica, spec: &ServiceSpec) -> Option<String> {
+fn standby_promotion_obstacle(state: &State, replica: &Replica, spec: &ServiceSpec) -> Option<String> {
     if !spec.promotes_automatically() {
         return None;
     }

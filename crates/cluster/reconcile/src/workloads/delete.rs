@@ -10,7 +10,7 @@ use gantry_state::{Key, NewEvent, Op, State};
 use crate::builder::{Disposition, PlanBuilder};
 use crate::requirements::{depends, exclusive};
 use crate::slots::{drain, fence, reap};
-use crate::workloads::{adoption, cron};
+use crate::workloads::{cron, replica_adoption};
 
 /// Interval between checks of a rollout that a deletion waits for.
 const ROLLOUT_POLL: DurationMs = DurationMs::secs(1);
@@ -19,7 +19,7 @@ const ROLLOUT_POLL: DurationMs = DurationMs::secs(1);
 pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
     cron::delete_all(builder);
     delete_managing_owner(builder);
-    if adoption::release_survivors(builder) {
+    if replica_adoption::release_survivors(builder) {
         return;
     }
     let state = builder.view.state;

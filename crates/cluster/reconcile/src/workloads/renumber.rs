@@ -16,7 +16,7 @@ use crate::builder::PlanBuilder;
 use crate::plan::DesiredSlots;
 use crate::requirements::budget;
 use crate::requirements::revisions::ignores_revisions;
-use crate::workloads::adoption;
+use crate::workloads::replica_adoption;
 
 /// The annotation of a replica with a number. Among ready replicas, those with lower numbers are scaled in first.
 const ANNOTATION_DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
@@ -47,7 +47,7 @@ pub(crate) fn keep_best(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) ->
         .filter(is_surplus)
         .map(|replica| replica.slot)
         .collect();
-    let needs_slot = |spec: &ServiceSpec| adoption::slot_obstacle(&service.namespace, spec).is_some();
+    let needs_slot = |spec: &ServiceSpec| replica_adoption::slot_obstacle(&service.namespace, spec).is_some();
     let mut revisions = builder.view.state.revisions_of(service.id);
     if removed.is_empty()
         || service.spec.template.identity.has_stable_names()

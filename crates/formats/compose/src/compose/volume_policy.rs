@@ -8,12 +8,13 @@ use super::{Context, ParsedService, data, keys, volume_class};
 use crate::yaml::cursor::Cursor;
 
 #[derive(Clone, Copy)]
-enum Promotion {
+enum StandbyPromotion {
     Manual,
     Auto,
 }
 
-const PROMOTIONS: &[(&str, Promotion)] = &[("manual", Promotion::Manual), ("auto", Promotion::Auto)];
+const PROMOTIONS: &[(&str, StandbyPromotion)] =
+    &[("manual", StandbyPromotion::Manual), ("auto", StandbyPromotion::Auto)];
 
 /// Gives the services the policies of their volumes, sorted by volume, and marks the secrets of these policies as used.
 pub(super) fn assign(root: &Cursor<'_>, services: &mut [ParsedService], context: &Context<'_>) {
@@ -144,17 +145,17 @@ fn standby(at: &Cursor<'_>) -> Option<StandbyPolicy> {
     let every = required(at, "every", parsed);
     let promotion = match at.get("promote") {
         Some(promote) => choice(&promote, PROMOTIONS)?,
-        None => Promotion::Manual,
+        None => StandbyPromotion::Manual,
     };
     let promote_max_age: Option<DurationMs> = match (promotion, at.get("max_age")) {
-        (Promotion::Manual, None) => None,
-        (Promotion::Auto, Some(age)) => Some(parsed(&age)?),
-        (Promotion::Manual, Some(age)) => {
+        (StandbyPromotion::Manual, None) => None,
+        (StandbyPromotion::Auto, Some(age)) => Some(parsed(&age)?),
+        (StandbyPromotion::Manual, Some(age)) => {
             let help = "remove it, or set 'promote: auto'".to_string();
             age.error_key("'max_age' applies only to automatic promotion", Some(help));
             return None;
         }
-        (Promotion::Auto, None) => {
+        (StandbyPromotion::Auto, None) => {
             let help = "set it to the longest period whose writes may be lost".to_string();
             at.error_key("'promote: auto' requires 'max_age'", Some(help));
             return None;

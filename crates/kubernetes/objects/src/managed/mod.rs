@@ -105,7 +105,7 @@ impl Manager {
 
     /// Records an update in `entries`.
     fn record(&self, changes: &Changes, entries: &mut Entries) {
-        release(entries, changes);
+        disown(entries, changes);
         if !changes.written.is_empty() {
             let entry = entries.entry(self.owner(Some(self.api_version.clone()))).or_default();
             entry.api_version.clone_from(&self.api_version);
@@ -117,7 +117,7 @@ impl Manager {
 }
 
 /// Takes the changed fields from their owners.
-fn release(entries: &mut Entries, changes: &Changes) {
+fn disown(entries: &mut Entries, changes: &Changes) {
     for entry in entries.values_mut() {
         entry.fields.subtract(&changes.written);
         entry.fields.subtract(&changes.removed);
@@ -203,7 +203,7 @@ pub fn apply(
         contested.subtract(&conflicts::transferable(schema, live, manager));
         conflicts::check(&entries, &contested)?;
     }
-    release(&mut entries, &changes);
+    disown(&mut entries, &changes);
     let entry = Entry {
         api_version: manager.api_version.clone(),
         time_s: if new == *live {

@@ -19,7 +19,7 @@ pub(super) fn delete(write: &mut Write<'_>, key: &Key) -> Result<(), Status> {
             write.add(decision.transaction)
         }
         Some(Object::Replica(replica)) => {
-            let service = owners::released_service(write.state(), replica).map(|service| service.id);
+            let service = owners::service_of_released_replica(write.state(), replica).map(|service| service.id);
             service.map_or(Ok(()), |id| delete(write, &Key::Service(id)))
         }
         Some(Object::Resource(resource)) if resource.metadata.deleted_at.is_none() => delete_resource(write, resource),

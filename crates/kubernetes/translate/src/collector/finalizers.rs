@@ -69,7 +69,7 @@ fn advance(batch: &mut Batch<'_>, deleted: &Resource, finalizer: &str) {
     let is_forced = is_of_namespace && namespaces::is_forced(deleted);
     let is_held = (verdict != Verdict::Passed && !is_forced) || (is_of_namespace && namespaces::awaits_client(deleted));
     if awaited.is_empty() && remove_leftovers(batch, deleted, finalizer) && !is_held {
-        batch.add_or_wait(|write| release(write, deleted, finalizer));
+        batch.add_or_wait(|write| remove_finalizer(write, deleted, finalizer));
     }
     for key in awaited {
         if is_forced {
@@ -207,7 +207,7 @@ fn remove_leftovers(batch: &mut Batch<'_>, deleted: &Resource, finalizer: &str) 
 }
 
 /// Removes a finalizer, and with the last one the resource. Returns whether that is possible yet.
-fn release(write: &mut Write<'_>, deleted: &Resource, finalizer: &str) -> Result<bool, Status> {
+fn remove_finalizer(write: &mut Write<'_>, deleted: &Resource, finalizer: &str) -> Result<bool, Status> {
     // An object in a namespace can have a finalizer of that name too.
     let has_pools = finalizer == network::CIDR_FINALIZER && deleted.metadata.namespace.is_none();
     if has_pools && !network::remove_pools(write, deleted)? {
@@ -232,7 +232,7 @@ fn remove_client_finalizers(write: &mut Write<'_>, key: &Key) -> Result<bool, St
             for finalizer in &resource.metadata.finalizers {
                 // A claim stays protected while its volume is mounted or moves.
                 let is_kept = finalizer == storage::FINALIZER && resource.kind() == Kind::Generic;
-                if !is_kept && !release(write, resource, finalizer)? {
+                if !is_kept && !remove_finalizer(write, resource, finalizer)? {
                     return Ok(false);
                 }
             }

@@ -314,7 +314,7 @@ impl Controller {
             Type::GatewayClass => class::report(batch, document),
             Type::ListenerSet | Type::Gateway => match self.parents.get(subject) {
                 Some(parent) => parent::report(batch, subject, document, parent, &self.attached),
-                None if self.released.contains(subject) => parent::release(batch, document),
+                None if self.released.contains(subject) => parent::reset_status(batch, document),
                 None => {}
             },
             Type::BackendTlsPolicy => self.policies.report(batch, subject, document, &self.uses),

@@ -510,7 +510,7 @@ pub(super) fn report(
 }
 
 /// Resets the status of a Gateway or ListenerSet that this controller no longer serves.
-pub(super) fn release(batch: &mut Batch<'_>, document: Document<'_>) {
+pub(super) fn reset_status(batch: &mut Batch<'_>, document: Document<'_>) {
     let pending = [ACCEPTED, PROGRAMMED].map(|kind| Condition::pending(kind, "no controller serves it"));
     let conditions = batch.stamp(&document).conditions(document.body.at("status"), &pending);
     batch.set_status(document, json!({"conditions": conditions}));

@@ -68,7 +68,7 @@ impl Part<'_> {
     }
 
     /// Deletes the part if its object is gone, so that the name, ports and hosts are free at once.
-    pub(super) fn release(self, write: &mut Write<'_>) -> Result<(), Status> {
+    pub(super) fn delete_if_orphaned(self, write: &mut Write<'_>) -> Result<(), Status> {
         match document::stored(write.state(), self.resource, self.key) {
             Some(_) => Ok(()),
             None => self.sync(write, None),

@@ -99,7 +99,7 @@ impl Handler for Services {
         publish_written_addresses(write, part, &service, &mut frontend);
         part.sync(write, Some(Spec::Frontend(Box::new(frontend))))?;
         // An update that removes the last finalizer deletes the object.
-        release_endpoints(write, key)?;
+        delete_endpoints(write, key)?;
         ingress::follow_service(write, key)
     }
 
@@ -113,13 +113,13 @@ impl Handler for Services {
         let key = &ObjectKey::of(old);
         check_writable(write.state(), resource, key)?;
         document::delete(write, resource, old, options)?;
-        frontend_of(key).release(write)?;
-        release_endpoints(write, key)
+        frontend_of(key).delete_if_orphaned(write)?;
+        delete_endpoints(write, key)
     }
 }
 
 /// Deletes the Endpoints of a Service that is gone, as kube-apiserver does.
-fn release_endpoints(write: &mut Write<'_>, key: &ObjectKey) -> Result<(), Status> {
+fn delete_endpoints(write: &mut Write<'_>, key: &ObjectKey) -> Result<(), Status> {
     let is_gone = document::stored(write.state(), ResourceType::named(KubeKind::Service), key).is_none();
     let endpoints = document::read(write.state(), KubeKind::Endpoints, &key.namespace, &key.name);
     match endpoints.filter(|endpoints| is_gone && !endpoints.has("metadata.deletionTimestamp")) {

@@ -287,7 +287,7 @@ pub(crate) fn take_from_claim(write: &mut Write<'_>, record: &VolumeRecord) -> R
     let Some(mut claim) = reclaim::claim_of_record(&state, record).filter(|_| is_idle) else {
         return Ok(false);
     };
-    reclaim::release(write, record, &claim)?;
+    reclaim::release_from_claim(write, record, &claim)?;
     let volume = volume_name(&state, record);
     claim.set("spec.volumeName", volume.as_str());
     claim.set("status.phase", "Lost");

@@ -157,13 +157,13 @@ pub(crate) fn release_volumes(write: &mut Write<'_>, removed: &Resource) -> Resu
     let claim = document::value_of(ResourceType::named(KubeKind::PersistentVolumeClaim), removed);
     trash::keep(write, &claim, &removed.metadata)?;
     for record in records(&state, &volume) {
-        release(write, record, &claim)?;
+        release_from_claim(write, record, &claim)?;
     }
     Ok(())
 }
 
 /// Takes a volume from its claim. The policy `Delete` applies unless the volume is meant for another claim, and waits for its finalizers.
-pub(super) fn release(write: &mut Write<'_>, record: &VolumeRecord, claim: &Value) -> Result<(), Status> {
+pub(super) fn release_from_claim(write: &mut Write<'_>, record: &VolumeRecord, claim: &Value) -> Result<(), Status> {
     let state = write.state().clone();
     let now = write.env.now();
     let key = key_after_release(claim, record);
@@ -176,7 +176,7 @@ pub(super) fn release(write: &mut Write<'_>, record: &VolumeRecord, claim: &Valu
     }
     metadata.set("spec", spec);
     metadata.set_default("spec.storageClassName", Value::Null);
-    write.add(deletion::release(
+    write.add(deletion::release_claim_volume(
         &state,
         now,
         record,

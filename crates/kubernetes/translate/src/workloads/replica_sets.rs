@@ -42,7 +42,8 @@ pub(super) fn adopt_matching(write: &mut Write<'_>, key: &ObjectKey) -> Result<(
     let template = |object: &Value| template::without_hash(DEPLOYMENT, object.at("spec.template").clone());
     let current = template(&deployment);
     sets.sort_by_cached_key(|set| (template(set) != current, Reverse(set.integer("spec.replicas"))));
-    sets.into_iter().try_for_each(|set| adopt(write, &deployment, set))
+    sets.into_iter()
+        .try_for_each(|set| adopt_replica_set(write, &deployment, set))
 }
 
 /// Lets a running Deployment adopt a ReplicaSet that has just been written.
@@ -61,7 +62,7 @@ pub(super) fn offer(write: &mut Write<'_>, written: &Value) -> Result<(), Status
     };
     let deployments = document::read_all(&state, DEPLOYMENT, Some(&key.namespace));
     match deployments.into_iter().find(adopts) {
-        Some(deployment) => adopt(write, &deployment, set),
+        Some(deployment) => adopt_replica_set(write, &deployment, set),
         None => Ok(()),
     }
 }
@@ -120,7 +121,7 @@ fn may_adopt(state: &State, deployment: &Value, set: &Value) -> bool {
     !is_deleted(deployment) && !is_deleted(set) && controller_of(set).is_none_or(is_pending)
 }
 
-fn adopt(write: &mut Write<'_>, deployment: &Value, mut set: Value) -> Result<(), Status> {
+fn adopt_replica_set(write: &mut Write<'_>, deployment: &Value, mut set: Value) -> Result<(), Status> {
     let state = write.state().clone();
     let resource = ResourceType::named(REPLICA_SET);
     let key = ObjectKey::of(&set);
@@ -129,7 +130,7 @@ fn adopt(write: &mut Write<'_>, deployment: &Value, mut set: Value) -> Result<()
     let replicas = source.into_iter().flat_map(|source| state.replicas_of(source.id));
     let replicas: Vec<&Replica> = replicas.filter(|replica| replica.is_active()).collect();
     let stays = source.filter(|_| has_service && !replicas.is_empty());
-    let mut obstacle = stays.and_then(|source| gantry_reconcile::release_obstacle(source, &source.spec));
+    let mut obstacle = stays.and_then(|source| gantry_reconcile::replica_release_obstacle(source, &source.spec));
     if !write.allows(verb::DELETE, ("apps", "replicasets"), &key.namespace, &key.name) {
         obstacle = Some("you may not delete it");
     }

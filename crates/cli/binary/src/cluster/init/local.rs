@@ -27,13 +27,13 @@ const TUNNEL_KEY_LIFETIME_MIN: DurationMs = DurationMs::secs(600);
 /// Creates the server. `settings` are the flags on the command line.
 pub async fn run(global: &Global, args: InitArgs, settings: &[String]) -> Outcome {
     match daemon::is_dev(&args.data_dir) {
-        true => promote(global, args, settings).await,
+        true => convert_dev_cluster(global, args, settings).await,
         false => initialize(global, &args),
     }
 }
 
 /// Makes the data of `gantry dev` the first server and node.
-async fn promote(global: &Global, mut args: InitArgs, settings: &[String]) -> Outcome {
+async fn convert_dev_cluster(global: &Global, mut args: InitArgs, settings: &[String]) -> Outcome {
     let applies = |setting: &&String| setting.starts_with("--advertise=") || setting.starts_with("--data-dir=");
     if let Some(setting) = settings.iter().find(|setting| !applies(setting)) {
         let reason = "does not apply to the cluster of `gantry dev` on this machine, which keeps its settings";
@@ -41,7 +41,12 @@ async fn promote(global: &Global, mut args: InitArgs, settings: &[String]) -> Ou
         return Err(ApiError::invalid(setting.clone(), reason).hint(hint).into());
     }
     let advertise = advertised(&args);
-    let report = Box::pin(dev::promote(&args.data_dir, &advertise, &Config::from(global))).await?;
+    let report = Box::pin(dev::convert_to_cluster(
+        &args.data_dir,
+        &advertise,
+        &Config::from(global),
+    ))
+    .await?;
     output::note(
         "Kept the projects, images and volumes of `gantry dev`. This machine's agent needs no token: start it after the \
          server with `gantry agent`, or both with `systemctl enable --now gantry-server gantry-agent`.",

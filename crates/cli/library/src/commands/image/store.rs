@@ -176,7 +176,7 @@ pub async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
         request.of_cluster = true;
         let unused = engine.prune_images(request.clone()).await?;
         if args.cluster {
-            let spare = images::without_released(global, unused.untagged).await?;
+            let spare = images::without_images_of_releases(global, unused.untagged).await?;
             if images::remove_unused(global, spare).await? {
                 freed = ByteSize(unused.freed_bytes);
             }

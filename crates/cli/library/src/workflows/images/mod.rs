@@ -45,7 +45,7 @@ pub fn removed_lines(untagged: &[String], deleted: &[String]) -> String {
 }
 
 /// Returns the references apart from those whose image a deployed project needs for a rollback.
-pub async fn without_released(global: &Global, mut references: Vec<String>) -> Result<Vec<String>, ApiError> {
+pub async fn without_images_of_releases(global: &Global, mut references: Vec<String>) -> Result<Vec<String>, ApiError> {
     let client = Client::open(global).await?;
     let (_, tags) = client.images().await?;
     for project in client.namespaces("").await? {
@@ -55,8 +55,8 @@ pub async fn without_released(global: &Global, mut references: Vec<String>) -> R
             .list_releases(&ListReleasesRequest { namespace })
             .await?;
         for release in &history.releases {
-            let is_released = |tag: &&TagRecord| release.images.iter().any(|image| image.digest == tag.digest);
-            for tag in tags.iter().filter(is_released) {
+            let is_in_release = |tag: &&TagRecord| release.images.iter().any(|image| image.digest == tag.digest);
+            for tag in tags.iter().filter(is_in_release) {
                 if let Some(position) = references.iter().position(|reference| *reference == tag.reference) {
                     let image = familiar(&references.remove(position));
                     output::note(&format!(

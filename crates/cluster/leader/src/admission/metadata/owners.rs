@@ -165,7 +165,7 @@ pub fn disown(state: &State, dependent: &Key, owner: Uid, now: Timestamp) -> Opt
     let remains = |reference: &OwnerReference| reference.uid != owner && state.has_uid(reference.uid);
     let is_kept = match object {
         Object::Replica(replica) => {
-            released_service(state, replica).is_none() || replica.metadata().owners.iter().any(remains)
+            service_of_released_replica(state, replica).is_none() || replica.metadata().owners.iter().any(remains)
         }
         _ => metadata(object)?.owners.iter().any(remains),
     };
@@ -175,15 +175,15 @@ pub fn disown(state: &State, dependent: &Key, owner: Uid, now: Timestamp) -> Opt
 
 /// Whether the service is that of a released replica. The labels of any other single replica are those of its stored object.
 #[must_use]
-pub fn is_released(service: &Service) -> bool {
+pub fn has_released_replica(service: &Service) -> bool {
     service.metadata.single_replica.is_some() && service.managing_owner().is_none()
 }
 
 /// Returns the service that stands for a released replica, and so is deleted with the last owner of the replica.
 #[must_use]
-pub fn released_service<'a>(state: &'a State, replica: &Replica) -> Option<&'a Service> {
+pub fn service_of_released_replica<'a>(state: &'a State, replica: &Replica) -> Option<&'a Service> {
     let service = state.service(replica.service)?;
-    (is_released(service) && (replica.is_active() || service.deleting)).then_some(service)
+    (has_released_replica(service) && (replica.is_active() || service.deleting)).then_some(service)
 }
 
 pub(crate) fn metadata(object: &Object) -> Option<ObjectMeta> {

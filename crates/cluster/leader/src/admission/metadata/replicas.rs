@@ -11,7 +11,7 @@ use gantry_model::object::{Replica, ReplicaMetadata, Service, SingleReplica, Tem
 use gantry_model::resource::{LABEL_SERVICE, ObjectMeta};
 use gantry_model::spec::ServiceSpec;
 use gantry_model::{ApiError, ByteSize, Timestamp};
-use gantry_reconcile::{release, release_obstacle, selects_replica};
+use gantry_reconcile::{release_replica, replica_release_obstacle, selects_replica};
 use gantry_state::{Key, Op, Precondition, State, Transaction};
 
 use super::owners;
@@ -67,7 +67,7 @@ pub fn set_metadata(
             metadata: Box::new(requested),
         });
     }
-    if owners::is_released(service) && replica.is_active() && replica.revision == service.revision {
+    if owners::has_released_replica(service) && replica.is_active() && replica.revision == service.revision {
         let name = (&service.namespace, &service.name);
         owners::edit_metadata(state, name, &mut decision.transaction, |service| {
             service.metadata.single_replica = Some(single);
@@ -197,7 +197,7 @@ fn release_unless_selected(
     if selects_replica(service, spec, &labels) {
         return Ok(());
     }
-    if let Some(obstacle) = release_obstacle(service, spec) {
+    if let Some(obstacle) = replica_release_obstacle(service, spec) {
         let warning = format!("the labels no longer match the selector, but the replica is not released: {obstacle}");
         decision.warn(&service.name, warning);
         return Ok(());
@@ -211,7 +211,7 @@ fn release_unless_selected(
     // A replica that starts to drain meanwhile must not be replaced by a service of its own.
     let read = [Key::Service(service.id), Key::Replica(replica.id)];
     transaction.require.extend(read.map(|key| unchanged(state, key)));
-    let ops = release(replica, (service, spec), single, env.service_id(), env.now());
+    let ops = release_replica(replica, (service, spec), single, env.service_id(), env.now());
     transaction.ops.extend(ops);
     Ok(())
 }

@@ -46,7 +46,7 @@ pub fn rollout_action(
     let (kind, message) = match rollout_action {
         RolloutAction::Pause => pause(service, &mut updated, env)?,
         RolloutAction::Resume => resume(state, service, &mut updated, env)?,
-        RolloutAction::Promote { all } => promote(service, &mut updated, all)?,
+        RolloutAction::Promote { all } => promote_rollout(service, &mut updated, all)?,
         RolloutAction::Abort => return abort(state, env, service, rollout),
     };
     let mut builder = TransactionBuilder::new(state, env);
@@ -107,7 +107,7 @@ fn resume(
     Ok((EventKind::RolloutResumed, format!("to revision {}", rollout.to)))
 }
 
-fn promote(service: &Service, rollout: &mut Rollout, all: bool) -> Result<(EventKind, String), ApiError> {
+fn promote_rollout(service: &Service, rollout: &mut Rollout, all: bool) -> Result<(EventKind, String), ApiError> {
     let engine = match rollout.kind {
         RolloutKind::Update => &service.spec.update,
         RolloutKind::Rollback => &service.spec.rollback,

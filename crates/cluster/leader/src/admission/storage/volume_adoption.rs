@@ -24,7 +24,7 @@ use gantry_reconcile::moves::{MoveGroup, describe, unfenced_user};
 use gantry_state::{Key, Object, Op, State, Transaction};
 
 use crate::admission::{Decision, unchanged};
-use crate::volume_moves::{adoption, writes};
+use crate::volume_moves::{copy_adoption, writes};
 
 /// A request to make a copy the volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -160,9 +160,9 @@ fn new_adoption(
     if chosen.iter().any(|candidate| candidate.is_in_move(state)) {
         return Err(refused(record, "that standby copy is in use").hint("run `gantry volume promote`"));
     }
-    adoption::check_target(state, record, first.node).map_err(|error| refused(record, &error.to_string()))?;
+    copy_adoption::check_target(state, record, first.node).map_err(|error| refused(record, &error.to_string()))?;
     check_constraints(state, record, first.node)?;
-    let mut started = adoption::new_adoption(state, now, id, record, chosen);
+    let mut started = copy_adoption::new_adoption(state, now, id, record, chosen);
     // The transfer holds one copy for each volume, so a second copy of a volume has overwritten the first.
     let is_one_per_volume = started.transfer.adopted.len() == chosen.len();
     let is_on_one_node = chosen.iter().all(|candidate| candidate.node.id == first.node.id);
@@ -183,7 +183,7 @@ fn new_adoption(
 
 /// Checks that the users can run on the node, or that the controller can move the volumes to one on which they can.
 fn check_constraints(state: &State, record: &VolumeRecord, node: &Node) -> Result<(), ApiError> {
-    let Some(reason) = adoption::exclusion(state, record, node) else {
+    let Some(reason) = copy_adoption::exclusion(state, record, node) else {
         return Ok(());
     };
     if record.pinned && can_move_to_suitable_node(state, record) {
@@ -202,7 +202,7 @@ fn can_move_to_suitable_node(state: &State, record: &VolumeRecord) -> bool {
     state.nodes().any(|node| {
         node.is_schedulable()
             && group.check_eligible(state, node).is_ok()
-            && adoption::exclusion(state, record, node).is_none()
+            && copy_adoption::exclusion(state, record, node).is_none()
     })
 }
 
@@ -210,7 +210,7 @@ fn can_move_to_suitable_node(state: &State, record: &VolumeRecord) -> bool {
 #[must_use]
 pub fn following_move(state: &State, adoption: &VolumeMove) -> Option<String> {
     let record = state.volume(adoption.keys.first()?)?;
-    let reason = adoption::exclusion(state, record, state.node(adoption.transfer.target)?)?;
+    let reason = copy_adoption::exclusion(state, record, state.node(adoption.transfer.target)?)?;
     Some(format!(
         "{reason}; the volume then moves to a node that can, and the replicas start there (see `gantry events`)"
     ))
@@ -253,13 +253,13 @@ pub fn start_empty(state: &State, now: Timestamp, key: &str) -> Result<Decision,
     emptied.lost = Some("an operator has chosen to continue without it".to_string());
     emptied.lineages.clear();
     emptied.fault = None;
-    let mut transaction = adoption::settle(state, now, emptied);
+    let mut transaction = copy_adoption::settle(state, now, emptied);
     if record.fault.is_some() {
         // Only a new placement binds the record to the new volume.
-        let stops = adoption::stop_users(state, record, "its volume was given up");
+        let stops = copy_adoption::stop_users(state, record, "its volume was given up");
         transaction.ops.extend(stops);
     }
-    let event = adoption::warning(record, "continues empty, as an operator has chosen");
+    let event = copy_adoption::warning(record, "continues empty, as an operator has chosen");
     transaction.ops.push(Op::Record(event));
     Ok(Decision::from(transaction))
 }
@@ -289,7 +289,7 @@ pub fn confirm(state: &State, now: Timestamp, record: &VolumeRecord, node: &Node
             &format!("node {} has no volume of this name", node.name),
         ));
     }
-    if let Some(reason) = adoption::exclusion(state, record, node) {
+    if let Some(reason) = copy_adoption::exclusion(state, record, node) {
         return Err(excluded(record, &reason));
     }
     let confirmed = VolumeRecord {

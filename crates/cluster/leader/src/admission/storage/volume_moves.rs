@@ -147,7 +147,10 @@ pub fn promote(
             ..record.clone()
         };
         check_fenced(state, volume, &promotion)?;
-        return Ok((record.id(), Decision::from(standby::promote(state, now, promotion))));
+        return Ok((
+            record.id(),
+            Decision::from(standby::promote_standby(state, now, promotion)),
+        ));
     }
     // A node may still have a copy whose policy has ended, or whose record a recovery has lost.
     match volume_adoption::promote_unowned(state, now, id, volume, is_forced) {

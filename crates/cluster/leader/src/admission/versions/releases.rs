@@ -40,14 +40,14 @@ pub fn record_apply(
     let applied = application.services.iter().filter(|(_, spec)| is_in_project(spec));
     let applied: BTreeSet<Name> = applied.map(|(name, _)| name.clone()).collect();
     // The manifest may have caught up with a change that was made to the service directly.
-    let is_released = |name: &Name| {
+    let is_in_release = |name: &Name| {
         let released = current.and_then(|release| release.spec(name));
         let both = released.zip(state.service_named(namespace, name));
         both.is_some_and(|(released, service)| released.template == service.spec.template)
     };
     let is_dropped = |name: &Name| orphans.contains(name) && !application.services.contains_key(name);
     let drops_orphans = current.is_some_and(|release| release.services.keys().any(is_dropped));
-    if !changes_project(state, transaction) && !drops_orphans && applied.iter().all(is_released) {
+    if !changes_project(state, transaction) && !drops_orphans && applied.iter().all(is_in_release) {
         return None;
     }
     let mut release = successor(state, namespace, author, transaction, applied);

@@ -75,7 +75,7 @@ impl Lifecycle<'_> {
     }
 
     /// Records the listed machines with names of this pool that the state lacks, as it does after a restore.
-    pub(super) fn adopt_unknown(&mut self) {
+    pub(super) fn adopt_unknown_machines(&mut self) {
         let state = self.state;
         let listed = self.listing.into_iter().flat_map(|listing| &listing.ids);
         let mut unknown = listed.filter(|id| state.machine(**id).is_none());

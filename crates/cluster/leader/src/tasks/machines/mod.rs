@@ -99,7 +99,7 @@ impl Scaler {
                 observations: &mut self.observations,
                 round: &mut round,
             };
-            lifecycle.adopt_unknown();
+            lifecycle.adopt_unknown_machines();
             for machine in pool.machines(state) {
                 let reason = lifecycle.advance(machine, issue);
                 lifecycle

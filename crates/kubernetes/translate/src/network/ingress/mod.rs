@@ -2,13 +2,13 @@
 //!
 //! A route names ports by number and includes the backends of canary Ingresses, so a write of those objects translates it again.
 
-mod adoption;
 pub(crate) mod annotations;
 pub(crate) mod canary;
 mod closed;
 pub(crate) mod compression;
 mod hosts;
 mod https;
+mod ingress_adoption;
 mod overridden;
 mod pages;
 mod protections;
@@ -24,8 +24,8 @@ use gantry_model::resource::{Kind, ResourceKey};
 use gantry_state::{Change, Key, State, Table};
 use serde_json::{Value, json};
 
-use self::adoption::Mode;
 use self::canary::Canary;
+use self::ingress_adoption::Mode;
 use super::ingress_class::{BUILT_IN, CONTROLLER, foreign_class, named_class, set_default_class};
 use super::part::Part;
 use super::{changes_addresses, entry, has_written_addresses, keep_written_addresses, load_balancer_status};
@@ -92,13 +92,13 @@ impl Handler for Ingresses {
             set_default_class(write.state(), &mut ingress);
         }
         keep_written_addresses(write.state(), resource, old, &mut ingress);
-        adoption::store(write, resource, old, &ingress)?;
+        ingress_adoption::store(write, resource, old, &ingress)?;
         if subresource.is_empty() {
-            let is_adopted = old.is_some_and(|old| adoption::has_same_settings(old, &ingress))
+            let is_adopted = old.is_some_and(|old| ingress_adoption::has_same_settings(old, &ingress))
                 && !canary::is_canary(&ingress)
-                && adoption::is_pending(write.state(), &ObjectKey::of(&ingress));
+                && ingress_adoption::is_pending(write.state(), &ObjectKey::of(&ingress));
             let warnings = if is_adopted {
-                adoption::adopt(write, &ingress)?
+                ingress_adoption::adopt(write, &ingress)?
             } else {
                 sync(write, &ingress)?
             };
@@ -109,7 +109,7 @@ impl Handler for Ingresses {
                 follow_canary(write, version)?;
             }
             follow_hosts(write, &before, old, &ingress)?;
-            let is_changed = old.is_none_or(|old| !adoption::has_same_settings(old, &ingress));
+            let is_changed = old.is_none_or(|old| !ingress_adoption::has_same_settings(old, &ingress));
             for difference in hosts::differences(write.state(), &ingress) {
                 if difference.is_unsafe && is_changed {
                     let error = FieldError::forbidden("spec.rules", difference.message);
@@ -131,7 +131,7 @@ impl Handler for Ingresses {
     ) -> Result<(), Status> {
         let before = write.state().clone();
         document::delete(write, resource, old, options)?;
-        route_of(&ObjectKey::of(old)).release(write)?;
+        route_of(&ObjectKey::of(old)).delete_if_orphaned(write)?;
         follow_hosts(write, &before, None, old)?;
         follow_canary(write, old)
     }
@@ -162,18 +162,18 @@ pub(crate) fn follow_class(write: &mut Write<'_>, class: &str) -> Result<(), Sta
     // The first namespace with a host keeps it from the editors of the others.
     ingresses.sort_by_cached_key(|ingress| {
         let created = ingress.text("metadata.creationTimestamp").to_string();
-        (!adoption::is_approved(write.state(), ingress), created)
+        (!ingress_adoption::is_approved(write.state(), ingress), created)
     });
     for ingress in ingresses {
         let key = ObjectKey::of(&ingress);
         let is_served = route_of(&key).stored(write.state()).is_some();
         if named_class(&ingress) == Some(class) && is_served == foreign_class(write.state(), &ingress).is_some() {
             let before = write.state().clone();
-            let mut warnings = adoption::adopt(write, &ingress)?;
+            let mut warnings = ingress_adoption::adopt(write, &ingress)?;
             for sibling in outdated_siblings(write, &before, None, &ingress) {
                 // The loop gets to those that lose their routes.
                 if foreign_class(write.state(), &sibling).is_none() {
-                    for warning in adoption::adopt(write, &sibling)? {
+                    for warning in ingress_adoption::adopt(write, &sibling)? {
                         write.warn(format!(
                             "Ingress {}/{}: {warning}",
                             key.namespace,
@@ -196,7 +196,7 @@ pub(crate) fn follow_class(write: &mut Write<'_>, class: &str) -> Result<(), Sta
 fn follow_hosts(write: &mut Write<'_>, before: &State, old: Option<&Value>, ingress: &Value) -> Result<(), Status> {
     for sibling in outdated_siblings(write, before, old, ingress) {
         refresh(write, &sibling)?;
-        adoption::check_inherited_hosts(before, write.state(), &sibling)?;
+        ingress_adoption::check_inherited_hosts(before, write.state(), &sibling)?;
     }
     Ok(())
 }
@@ -242,8 +242,8 @@ fn refresh(write: &mut Write<'_>, ingress: &Value) -> Result<(), Status> {
     let key = ObjectKey::of(ingress);
     if let Some(is_closed) = route_of(&key).stored(write.state()).map(closed::is_closed) {
         depend_on(write, &key);
-        if adoption::is_pending(write.state(), &key) {
-            adoption::adopt(write, ingress)?;
+        if ingress_adoption::is_pending(write.state(), &key) {
+            ingress_adoption::adopt(write, ingress)?;
         } else if is_closed {
             sync_or_close(write, ingress)?;
         } else {
@@ -284,7 +284,7 @@ fn sync(write: &mut Write<'_>, ingress: &Value) -> Result<Vec<String>, Status> {
 /// Like [`sync`], but an Ingress whose annotations are refused gets a route that answers errors.
 fn sync_or_close(write: &mut Write<'_>, ingress: &Value) -> Result<Vec<String>, Status> {
     match sync(write, ingress) {
-        Err(refusal) if refusal.code == 422 => Ok(vec![adoption::close(write, ingress, &refusal.message)]),
+        Err(refusal) if refusal.code == 422 => Ok(vec![ingress_adoption::close(write, ingress, &refusal.message)]),
         result => result,
     }
 }
@@ -315,13 +315,14 @@ fn write_route(write: &mut Write<'_>, ingress: &Value, mode: Mode<'_>) -> Result
     let has_approval = canaries
         .iter()
         .chain([ingress])
-        .all(|source| adoption::is_approved(write.state(), source));
+        .all(|source| ingress_adoption::is_approved(write.state(), source));
     let canaries: Vec<Canary<'_>> = canaries.iter().filter_map(|other| Canary::read(other).ok()).collect();
     let resources = traefik::Resources::new(write.state(), &key.namespace);
     let (rules, mut warnings) = rules::translate(write.state(), ingress, &canaries, &resources).map_err(invalid)?;
     resources.add_dependencies(write);
-    let rules = adoption::permitted(write, route, rules, mode, has_approval).map_err(|error| route.status(&error))?;
-    route.sync(write, (!rules.is_empty()).then(|| adoption::spec_of(rules)))?;
+    let rules =
+        ingress_adoption::permitted(write, route, rules, mode, has_approval).map_err(|error| route.status(&error))?;
+    route.sync(write, (!rules.is_empty()).then(|| ingress_adoption::spec_of(rules)))?;
     warnings.extend(overridden::report(write, route));
     Ok(warnings)
 }

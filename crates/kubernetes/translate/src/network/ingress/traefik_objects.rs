@@ -13,7 +13,7 @@ use super::traefik::{MIDDLEWARES, PROVIDER, Resources, TRANSPORTS, annotations, 
 use crate::data::may_get;
 use crate::network::ingress::canary::is_canary;
 use crate::network::ingress::protections::service_of;
-use crate::network::ingress::{adoption, refresh, route_of, rules, sync};
+use crate::network::ingress::{ingress_adoption, refresh, route_of, rules, sync};
 use crate::network::ingress_class::foreign_class;
 use crate::{DeleteOptions, Handler, ObjectKey, Put, Write, document};
 
@@ -155,7 +155,7 @@ fn follow(write: &mut Write<'_>, before: &State, resource: &ResourceType, namesp
 fn follow_redirect(write: &mut Write<'_>, ingress: &Value) -> Result<(), Status> {
     let warnings = match count_rules(write.state(), ingress) {
         Some(0) => return Ok(()),
-        Some(_) => adoption::adopt(write, ingress)?,
+        Some(_) => ingress_adoption::adopt(write, ingress)?,
         // This refuses the change, as for an Ingress with a route.
         None => sync(write, ingress)?,
     };

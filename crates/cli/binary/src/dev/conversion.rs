@@ -25,7 +25,7 @@ const TOKEN_TTL: DurationMs = DurationMs::secs(24 * 3600);
 
 /// Stops what is left running, gives the server the address `advertise`, and saves the admin's context as `target` selects. The
 /// directories stay those of a development cluster until the last step, so a failed call can be repeated.
-pub async fn promote(server_dir: &Path, advertise: &str, target: &Config) -> Result<InitReport, ApiError> {
+pub async fn convert_to_cluster(server_dir: &Path, advertise: &str, target: &Config) -> Result<InitReport, ApiError> {
     let server_dir = std::path::absolute(server_dir).map_err(|error| file_error("be resolved", server_dir, &error))?;
     let dirs = Dirs {
         data_dir: server_dir.with_file_name(""),

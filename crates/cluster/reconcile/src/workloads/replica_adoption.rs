@@ -43,7 +43,7 @@ pub fn selects_replica(workload: &Service, spec: &ServiceSpec, labels: &BTreeMap
 
 /// Returns why a replica of the workload with this spec must stay in its slot, if it must.
 #[must_use]
-pub fn release_obstacle(workload: &Service, spec: &ServiceSpec) -> Option<&'static str> {
+pub fn replica_release_obstacle(workload: &Service, spec: &ServiceSpec) -> Option<&'static str> {
     if workload.spec.template.identity.has_stable_names() {
         Some("its successor would have the same name")
     } else if is_indexed(&workload.spec) {
@@ -84,7 +84,7 @@ pub(crate) fn slot_obstacle(namespace: &Name, spec: &ServiceSpec) -> Option<&'st
 
 /// Returns the operations that move a replica of `source` to a new service with the given id. `spec` is that of its revision.
 #[must_use]
-pub fn release(
+pub fn release_replica(
     replica: &Replica,
     (source, spec): (&Service, &ServiceSpec),
     single: SingleReplica,
@@ -137,7 +137,7 @@ pub fn outlives_service(state: &State, service: &Service, replica: &Replica) -> 
     let has_owner = service.metadata.selector.is_some() && owners.any(|owner| state.has_uid(owner.uid));
     let can_leave = || {
         let revision = state.revision_without_changes(replica);
-        revision.is_some_and(|revision| release_obstacle(service, &revision.spec).is_none())
+        revision.is_some_and(|revision| replica_release_obstacle(service, &revision.spec).is_none())
     };
     (service.metadata.orphans_replicas || has_owner) && replica.is_active() && can_leave()
 }
@@ -160,7 +160,7 @@ pub(crate) fn release_unselected(builder: &mut PlanBuilder<'_>) -> bool {
         let revision = state.revision_without_changes(replica);
         revision.filter(|_| replica.is_active()).is_some_and(|revision| {
             !selects_replica(service, &revision.spec, &state.replica_labels(replica))
-                && release_obstacle(service, &revision.spec).is_none()
+                && replica_release_obstacle(service, &revision.spec).is_none()
         })
     };
     builder.require_unchanged_service();
@@ -184,7 +184,7 @@ fn release_next(builder: &mut PlanBuilder<'_>, must_leave: &dyn Fn(&Replica) -> 
         let id = builder.fresh_service_id();
         let spec: &ServiceSpec = builder.spec_without_changes(replica);
         builder.require_unchanged_metadata(replica);
-        for op in release(replica, (service, spec), single, id, builder.view.now) {
+        for op in release_replica(replica, (service, spec), single, id, builder.view.now) {
             builder.push(op);
         }
     }
@@ -289,7 +289,7 @@ fn may_enter(state: &State, workload: &Service, spec: &ServiceSpec, replica: &Re
         return slot.is_some_and(is_free) && transfer_obstacle(&workload.namespace, spec).is_none();
     }
     let has_slot = workload.spec.mode.slots().is_some() || slot.is_some();
-    has_slot && !is_indexed(spec) && release_obstacle(workload, spec).is_none()
+    has_slot && !is_indexed(spec) && replica_release_obstacle(workload, spec).is_none()
 }
 
 /// Returns the slot of a workload that belongs to the name, index or node of a replica. It has none if any slot will do.
@@ -327,7 +327,7 @@ fn same_revision(state: &State, workload: &Service, spec: &ServiceSpec) -> Optio
 }
 
 /// Plans the adoptions that involve the service. Returns whether there are any; the next plan then fills its slots.
-pub(crate) fn adopt(builder: &mut PlanBuilder<'_>) -> bool {
+pub(crate) fn adopt_replicas(builder: &mut PlanBuilder<'_>) -> bool {
     let state = builder.view.state;
     let workload = builder.service;
     if workload.metadata.selector.is_none() || workload.is_orphan() {

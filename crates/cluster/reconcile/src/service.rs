@@ -13,7 +13,7 @@ use crate::requirements::desired::wanted;
 use crate::rollouts::exposure;
 use crate::scheduling_gates;
 use crate::slots::{drain, eviction, fence, placement_status, preparation, reap, stage};
-use crate::workloads::{cron, delete, job, orphans, replica_adoption, replicated, suspend};
+use crate::workloads::{cron, delete, job, orphans, renumber, replica_adoption, replicated, suspend};
 
 /// Interval at which a service that takes part in an adoption is checked again.
 const ADOPTION_RECHECK_INTERVAL: DurationMs = DurationMs::secs(1);
@@ -46,7 +46,7 @@ pub fn reconcile_in_pass(
         return builder.finish_plan();
     }
     // Replicas on removed nodes are first marked lost. The next plan replaces them.
-    if placement_status::mark_lost(&mut builder) || crate::slots::fence::give_up_for_failover(&mut builder) {
+    if placement_status::mark_lost(&mut builder) || fence::give_up_for_failover(&mut builder) {
         builder.requeue_at(view.now);
         return builder.finish_plan();
     }
@@ -68,7 +68,7 @@ pub fn reconcile_in_pass(
         exposure::remove_unused_networks(&mut builder);
         return builder.finish_plan();
     }
-    if !service.is_orphan() && crate::workloads::renumber::keep_best(&mut builder, &wanted) {
+    if !service.is_orphan() && renumber::keep_best(&mut builder, &wanted) {
         return builder.finish_plan();
     }
     suspend::stop_slots(&mut builder, &wanted);

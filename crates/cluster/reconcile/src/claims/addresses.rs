@@ -248,13 +248,12 @@ impl<'a> AddressAllocator<'a> {
             let all = wildcard..=(protocol, number, Some(IpAddr::from([u16::MAX; 8])));
             self.ports.range(all).next().map(|(_, owner)| owner)
         };
-        let overlaps = |other: &Option<IpAddr>| other.is_none() || address.is_none() || *other == address;
         let stored = || {
             self.state
                 .publishers(protocol, number)
                 .filter(|(service, _)| !self.decided.contains(&service.id))
                 .inspect(|_| self.count_step())
-                .find(|(_, other)| overlaps(other))
+                .find(|(_, other)| overlaps(address, *other))
         };
         pending
             .cloned()
@@ -412,13 +411,15 @@ impl<'a> AddressAllocator<'a> {
         for retired in withheld::retired_pools(self.state) {
             all.retain(|range| !range.overlaps(retired));
         }
-        let in_block = |range: &Ipv4Net| {
-            let mut blocks = self.pools.iter().copied().map(pools::virtual_ip_block);
-            let block = blocks.find(|block| block.overlaps(*range))?;
-            Some(if block.size() < range.size() { block } else { *range })
-        };
-        let preferred = all.iter().filter_map(in_block).collect();
+        let preferred = all.iter().filter_map(|range| self.part_in_block(*range)).collect();
         [preferred, all]
+    }
+
+    /// Returns the part of a range that is in the block at the start of a pool.
+    fn part_in_block(&self, range: Ipv4Net) -> Option<Ipv4Net> {
+        let mut blocks = self.pools.iter().copied().map(pools::virtual_ip_block);
+        let block = blocks.find(|block| block.overlaps(range))?;
+        Some(if block.size() < range.size() { block } else { range })
     }
 
     /// Claims the service's static addresses on a network.
@@ -458,12 +459,8 @@ impl<'a> AddressAllocator<'a> {
                 }
             }
             // Traffic for that node, or another host on its subnet, would reach the service instead.
-            let is_on_subnet = |node: &&Node| {
-                let own = node.address.parse::<SocketAddr>().map(|address| address.ip());
-                let subnet = attachment.subnet.unwrap_or(Ipv4Net::new(address, 32));
-                matches!(own, Ok(IpAddr::V4(own)) if subnet.contains(own))
-            };
-            if let Some(node) = self.state.nodes().find(is_on_subnet) {
+            let subnet = attachment.subnet.unwrap_or(Ipv4Net::new(address, 32));
+            if let Some(node) = self.state.nodes().find(|node| is_on_subnet(node, subnet)) {
                 let reason = format!("node {} is on the same subnet", node.name);
                 return refused(address.into(), reason);
             }
@@ -501,13 +498,6 @@ impl<'a> AddressAllocator<'a> {
             return Err(ApiError::internal("cluster", "configuration not found"));
         }
         let start = BuildHasherDefault::<DefaultHasher>::new().hash_one(object);
-        let is_free = |vip: &Ipv4Addr| {
-            let is_network_address = self.pools.iter().any(|pool| pool.base() == *vip);
-            !is_network_address
-                && !self.vips.contains(vip)
-                && self.state.claimants_of_vip((*vip).into()).next().is_none()
-                && !withheld::is_reserved(self.state, *vip)
-        };
         let vip = self
             .vip_ranges
             .get_or_init(|| self.find_vip_ranges())
@@ -515,7 +505,7 @@ impl<'a> AddressAllocator<'a> {
             .flat_map(|ranges| pools::subnets(ranges, 32, start))
             .map(Ipv4Net::base)
             .inspect(|_| self.count_step())
-            .find(is_free)
+            .find(|vip| self.is_free_vip(*vip))
             .ok_or_else(|| {
                 let reason = format!(
                     "no virtual address is left in {} outside the networks that nodes route",
@@ -529,6 +519,26 @@ impl<'a> AddressAllocator<'a> {
         self.vips.insert(vip);
         Ok(vip)
     }
+
+    /// Whether the address is neither that of a pool's network, nor allocated, claimed or reserved.
+    fn is_free_vip(&self, vip: Ipv4Addr) -> bool {
+        let is_network_address = self.pools.iter().any(|pool| pool.base() == vip);
+        !is_network_address
+            && !self.vips.contains(&vip)
+            && self.state.claimants_of_vip(vip.into()).next().is_none()
+            && !withheld::is_reserved(self.state, vip)
+    }
+}
+
+/// Whether the node's own address is in the subnet.
+fn is_on_subnet(node: &Node, subnet: Ipv4Net) -> bool {
+    let own = node.address.parse::<SocketAddr>().map(|address| address.ip());
+    matches!(own, Ok(IpAddr::V4(own)) if subnet.contains(own))
+}
+
+/// Whether a port cannot be published on both addresses. `None` stands for all addresses.
+fn overlaps(address: Option<IpAddr>, other: Option<IpAddr>) -> bool {
+    other.is_none() || address.is_none() || other == address
 }
 
 fn key(port: &PortSpec) -> Option<PortKey> {

@@ -24,25 +24,18 @@ pub(super) fn check_ingress<'a>(
         return Ok(());
     }
     let ports: BTreeSet<u16> = state.nodes().flat_map(|node| &node.facts.ingress).copied().collect();
-    let published = |claimant: Claimant<'_>| -> BTreeSet<u16> {
-        // A port bound to loopback takes no ingress traffic.
-        let is_open = |port: &&PortSpec| {
-            let is_local = port.host_ip.is_some_and(|address| address.is_loopback());
-            port.mode == PortMode::Ingress && port.protocol == Protocol::Tcp && !is_local
-        };
-        let open = published_ports(claimant)
-            .filter(is_open)
-            .filter_map(|port| port.published);
-        open.filter(|port| ports.contains(port)).collect()
+    let is_relevant = |claimant: &Claimant<'_>| {
+        !claimant.is_deleting() && (has_rules(*claimant) || !taken_ports(*claimant, &ports).is_empty())
     };
-    let is_relevant =
-        |claimant: &Claimant<'_>| !claimant.is_deleting() && (has_rules(*claimant) || !published(*claimant).is_empty());
     if !decided.values().any(is_relevant) {
         return Ok(());
     }
     // Only a claimant that publishes an ingress port conflicts with all rules.
     let mut others: Vec<Claimant<'_>> = Vec::new();
-    if decided.values().any(|claimant| !published(*claimant).is_empty()) {
+    if decided
+        .values()
+        .any(|claimant| !taken_ports(*claimant, &ports).is_empty())
+    {
         others.extend(state.claimants_with_routes());
     }
     for port in &ports {
@@ -60,8 +53,8 @@ pub(super) fn check_ingress<'a>(
     let is_new = |claimant: &Claimant<'_>| !state.claimant(claimant.id).is_some_and(has_rules);
     let newly_routed: Vec<Claimant<'_>> = all_routed.iter().copied().filter(is_new).collect();
     for publisher in &relevant {
-        let now = published(*publisher);
-        let before = state.claimant(publisher.id).map(published);
+        let now = taken_ports(*publisher, &ports);
+        let before = state.claimant(publisher.id).map(|stored| taken_ports(stored, &ports));
         let Some(first) = now.first() else { continue };
         let new = now.difference(&before.unwrap_or_default()).next().copied();
         if let Some(port) = new
@@ -81,6 +74,20 @@ pub(super) fn check_ingress<'a>(
         }
     }
     Ok(())
+}
+
+/// Returns those of the ingress's `ports` whose traffic the claimant would receive.
+fn taken_ports(claimant: Claimant<'_>, ports: &BTreeSet<u16>) -> BTreeSet<u16> {
+    let open = published_ports(claimant).filter(|port| takes_ingress_traffic(port));
+    open.filter_map(|port| port.published)
+        .filter(|port| ports.contains(port))
+        .collect()
+}
+
+/// Whether the port is published for TCP on every node. One that is bound to loopback takes no ingress traffic.
+fn takes_ingress_traffic(port: &PortSpec) -> bool {
+    let is_local = port.host_ip.is_some_and(|address| address.is_loopback());
+    port.mode == PortMode::Ingress && port.protocol == Protocol::Tcp && !is_local
 }
 
 /// Iterates over the ports that it takes on the nodes. A gateway shares those of the ingress.

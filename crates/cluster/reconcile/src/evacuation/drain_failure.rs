@@ -6,6 +6,7 @@ use gantry_model::{DurationMs, NodeId, Timestamp};
 use gantry_state::State;
 
 use crate::names::{display_name, not_serving_reason, replica_object};
+use crate::slots::preparation_status;
 use crate::slots::turns::preceding_eviction;
 
 /// Returns why a replica cannot leave the drained node, if any is stuck. The drain itself continues.
@@ -13,7 +14,7 @@ use crate::slots::turns::preceding_eviction;
 pub fn drain_failure(state: &State, node: NodeId, now: Timestamp) -> Option<String> {
     let mut waiting = state.replicas_on(node).filter(|replica| replica.is_active());
     waiting.find_map(|old| {
-        if let Some(why) = crate::slots::preparation_status::failure(state, &[old]) {
+        if let Some(why) = preparation_status::failure(state, &[old]) {
             return Some(format!("{} cannot leave: {why}", replica_object(state, old)));
         }
         let (next, subject) = match successor(state, old) {

@@ -18,7 +18,7 @@ use crate::slots::fence;
 pub use crate::storage::drained_volumes::DrainedVolume;
 pub use crate::storage::move_error::{MoveError, TargetProblem};
 pub use crate::storage::move_group::{MoveGroup, is_evacuating, users, volumes_to_drain};
-use crate::storage::volumes;
+use crate::storage::{drained_volumes, volumes};
 
 /// Returns a user that may keep running while its node is unreachable.
 #[must_use]
@@ -169,32 +169,13 @@ pub fn describe(state: &State, record: &VolumeMove) -> String {
 /// that are still needed.
 #[must_use]
 pub fn left_to_drain(state: &State, node: NodeId) -> Vec<DrainedVolume> {
-    let mut unmoved = crate::storage::drained_volumes::left_to_detach(state, node);
+    let mut unmoved = drained_volumes::left_to_detach(state, node);
     if let Some(node) = state.node(node) {
-        unmoved.extend(crate::storage::drained_volumes::needed_copies(state, node));
+        unmoved.extend(drained_volumes::needed_copies(state, node));
     }
     if !state.node(node).is_some_and(is_evacuating) {
         return unmoved;
     }
-    let left = |record: &VolumeRecord| {
-        let last = state
-            .move_of(&record.key)
-            .filter(|volume_move| volume_move.transfer.source == node);
-        let target = || MoveGroup::of(state, record)?.choose_target(state);
-        let (reason, stays) = match last {
-            Some(last) if !last.phase.has_ended() => (describe(state, last), false),
-            Some(_) | None => match (target(), last.filter(|last| last.phase == MovePhase::Aborted)) {
-                (Err(reason), _) => (format!("cannot move: {reason}"), true),
-                (Ok(_), Some(last)) => (format!("{}; it will be retried", describe(state, last)), false),
-                (Ok(_), None) => ("waiting to be moved".to_string(), false),
-            },
-        };
-        DrainedVolume {
-            key: record.key.clone(),
-            reason: format!("{}: {reason}", record.describe()),
-            stays,
-        }
-    };
     // The records of these already name the target.
     let is_leaving = |volume_move: &&VolumeMove| {
         volume_move.transfer.source == node && matches!(volume_move.phase, MovePhase::Activating | MovePhase::Retiring)
@@ -206,7 +187,30 @@ pub fn left_to_drain(state: &State, node: NodeId) -> Vec<DrainedVolume> {
     let leaving = leaving.filter_map(|key| state.volume(key));
     volumes_to_drain(state, node)
         .chain(leaving)
-        .map(left)
+        .map(|record| drained_volume(state, node, record))
         .chain(unmoved)
         .collect()
+}
+
+/// Describes why a volume has not left the drained node yet, and whether it will.
+fn drained_volume(state: &State, node: NodeId, record: &VolumeRecord) -> DrainedVolume {
+    let last = state
+        .move_of(&record.key)
+        .filter(|volume_move| volume_move.transfer.source == node);
+    let (reason, stays) = match last {
+        Some(last) if !last.phase.has_ended() => (describe(state, last), false),
+        Some(_) | None => {
+            let target = MoveGroup::of(state, record).and_then(|group| group.choose_target(state));
+            match (target, last.filter(|last| last.phase == MovePhase::Aborted)) {
+                (Err(reason), _) => (format!("cannot move: {reason}"), true),
+                (Ok(_), Some(last)) => (format!("{}; it will be retried", describe(state, last)), false),
+                (Ok(_), None) => ("waiting to be moved".to_string(), false),
+            }
+        }
+    };
+    DrainedVolume {
+        key: record.key.clone(),
+        reason: format!("{}: {reason}", record.describe()),
+        stays,
+    }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use gantry_model::NodeId;
 use gantry_model::object::{Node, NodeStatus, Replica, StopCause};
+use gantry_model::spec::ServiceSpec;
 
 use super::Step;
 
@@ -23,19 +24,9 @@ pub(super) fn check(step: &Step<'_>) -> Option<String> {
 fn violation(step: &Step<'_>, replica: &Replica, id: NodeId) -> Option<String> {
     let state = step.after;
     let spec = &*state.effective_spec(replica)?;
-    // Node pressure does not reject the successor of a replica that has terminated on the node.
-    let is_predecessor =
-        |other: &Replica| (other.service, other.slot) == (replica.service, replica.slot) && !other.holds_resources();
-    let takes_successor = |node: &Node| {
-        node.status == NodeStatus::Ready
-            && node.is_open_to(&spec.placement)
-            && step.before.replicas_on(id).any(is_predecessor)
-    };
-    let was_moving = |other: &Replica| is_predecessor(other) && other.desired_reason.is(StopCause::VolumeMoved);
-    let resumes = |node: &Node| node.status == NodeStatus::Ready && step.before.replicas_on(id).any(was_moving);
     let Some(node) = state
         .node(id)
-        .filter(|node| node.is_schedulable_for(&spec.placement) || takes_successor(node) || resumes(node))
+        .filter(|node| node.is_schedulable_for(&spec.placement) || takes_successor(step, node, replica, spec))
     else {
         return Some("it is unschedulable".to_string());
     };
@@ -67,4 +58,15 @@ fn violation(step: &Step<'_>, replica: &Replica, id: NodeId) -> Option<String> {
         .into_iter()
         .find(|violation| !known.contains(violation))
         .map(|violation| violation.message)
+}
+
+/// Whether an unschedulable node may get the replica, because an earlier one of its slot has terminated there. Node pressure does not
+/// reject such a successor, and any ready node takes that of a replica that was stopped for a volume move.
+fn takes_successor(step: &Step<'_>, node: &Node, replica: &Replica, spec: &ServiceSpec) -> bool {
+    let mut predecessors = step
+        .before
+        .replicas_on(node.id)
+        .filter(|other| other.service == replica.service && other.slot == replica.slot && !other.holds_resources());
+    node.status == NodeStatus::Ready
+        && predecessors.any(|other| node.is_open_to(&spec.placement) || other.desired_reason.is(StopCause::VolumeMoved))
 }

@@ -14,6 +14,7 @@ use crate::reports::verdict::{Verdict, suspended, verdict};
 use crate::requirements::retry::job_failure;
 use crate::requirements::strategy;
 use crate::slots::preparation_status;
+use crate::workloads::delete;
 
 /// The progress of a service, without the deadlines and monitor periods of its status.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -51,8 +52,7 @@ pub fn converged(state: &State, service: ServiceId) -> ServiceProgress {
     }
     if service.deleting {
         let left = state.replicas_of(service.id).count();
-        let waiting = crate::workloads::delete::waiting_for(state, service)
-            .map_or_else(String::new, |reason| format!(", {reason}"));
+        let waiting = delete::waiting_for(state, service).map_or_else(String::new, |reason| format!(", {reason}"));
         return ServiceProgress {
             message: format!("being deleted, {} left{waiting}", plural(left, "replica")),
             ..ServiceProgress::default()

@@ -16,14 +16,15 @@ use gantry_scheduler::explain_removed_directory;
 use gantry_state::State;
 
 use crate::calendar::{local_time, next_run, time_zone};
-use crate::evacuation::attachments;
+use crate::evacuation::{attachments, moves};
 use crate::names::{auxiliary_exit, display_name, last_exit, not_serving_reason, pod_name, replica_object, warning};
 use crate::remedies;
 use crate::reports::convergence::converged;
 use crate::requirements::{budget, depends, desired, strategy};
 use crate::rollouts::{exposure, rollout};
+use crate::scaling::sleep;
 use crate::slots::{fence, relocate};
-use crate::storage::volumes;
+use crate::storage::{copies, volumes};
 use crate::workloads::job_end;
 
 /// What to explain.
@@ -115,9 +116,7 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
         );
         return diagnosis;
     }
-    diagnosis
-        .reasons
-        .extend(crate::scaling::sleep::describe(state, service));
+    diagnosis.reasons.extend(sleep::describe(state, service));
     match stored_failure(state, service) {
         Some(failure) if failure.contains(&diagnosis.summary) => diagnosis.summary = failure.to_string(),
         Some(failure) if !diagnosis.summary.contains(failure) => diagnosis.reasons.push(format!("failed: {failure}")),
@@ -329,11 +328,9 @@ fn blocked_by_node(state: &State, replica: &Replica) -> Option<(String, Hint)> {
         replica.is_active() && (!volume_move.phase.has_outcome() || state.holds_users(volume_move))
     });
     if let Some(record) = unfinished.find(|volume_move| keys.iter().any(|key| volume_move.keys.contains(key))) {
-        if let Some(why) =
-            crate::storage::copies::await_data(state, replica).filter(|_| record.phase == MovePhase::Standby)
-        {
+        if let Some(why) = copies::await_data(state, replica).filter(|_| record.phase == MovePhase::Standby) {
             return Some((
-                format!("{}; {}", crate::evacuation::moves::describe(state, record), why.summary),
+                format!("{}; {}", moves::describe(state, record), why.summary),
                 why.to_hint(),
             ));
         }
@@ -342,20 +339,15 @@ fn blocked_by_node(state: &State, replica: &Replica) -> Option<(String, Hint)> {
             hint!(
                 "run {}; to start without the data, remove x-gantry.standby from the volume",
                 Remedy::PromoteVolume {
-                    volume: crate::storage::copies::argument(volume),
+                    volume: copies::argument(volume),
                     force: false
                 }
             )
         });
-        return Some((
-            crate::evacuation::moves::describe(state, record),
-            hint.unwrap_or_default(),
-        ));
+        return Some((moves::describe(state, record), hint.unwrap_or_default()));
     }
     let is_running = replica.is_active() && replica.node.is_some();
-    let dispute = is_running
-        .then(|| crate::storage::copies::hold(state, replica))
-        .flatten();
+    let dispute = is_running.then(|| copies::hold(state, replica)).flatten();
     (dispute.map(|why| (why.summary.clone(), why.to_hint())))
         .or_else(|| volumes::explain(state, replica))
         .or_else(|| fence::explain(state, replica))

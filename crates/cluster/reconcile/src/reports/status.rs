@@ -17,6 +17,7 @@ use crate::reports::degraded::{Degradation, degradation};
 use crate::reports::tally::Tally;
 use crate::reports::verdict::{Verdict, is_migrating, rollout_cause, verdict};
 use crate::requirements::strategy;
+use crate::workloads::delete;
 
 /// Number of replicas that a summary names for staying at an earlier revision.
 const SKIPPED_NAMED_MAX: usize = 3;
@@ -201,7 +202,7 @@ impl Assessor<'_> {
         match verdict {
             Verdict::Failed(..) => {}
             Verdict::Progressing(ConditionReason::Deleting, _) => {
-                if let Some(reason) = crate::workloads::delete::waiting_for(state, service) {
+                if let Some(reason) = delete::waiting_for(state, service) {
                     text.push_str(&format!("; {reason}"));
                 }
             }

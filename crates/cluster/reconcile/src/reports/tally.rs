@@ -6,6 +6,7 @@ use gantry_model::object::{Replica, ReplicaCounts, Rollout, Service, Slot};
 use gantry_model::phase::{Desired, Phase};
 use gantry_state::State;
 
+use crate::plan::DesiredSlots;
 use crate::requirements::desired;
 use crate::requirements::revisions::ignores_revisions;
 
@@ -67,23 +68,14 @@ impl<'a> Tally<'a> {
         }
         let replicas = std::mem::take(&mut tally.replicas);
         replicas.iter().for_each(|replica| tally.add(service, replica));
-        let slots_with = |is_counted: &dyn Fn(&Replica) -> bool| {
-            let counted = replicas.iter().filter(|replica| is_counted(replica));
-            let mut slots: Vec<Slot> = counted.map(|replica| replica.slot).collect();
-            slots.sort_unstable();
-            slots.dedup();
-            count(slots.iter().filter(|slot| wanted.slots.contains(*slot)).count())
-        };
-        let is_job = service.spec.mode.is_job();
         let is_current = |replica: &Replica| service.is_current(replica.revision) || ignores_revisions(service);
-        let fills = |replica: &Replica| match is_job {
-            true => replica.observed.phase == Phase::Completed,
-            false => replica.is_endpoint(),
-        };
-        let filled = slots_with(&fills);
-        let filled_current = slots_with(&|replica| is_current(replica) && fills(replica));
-        let finished =
-            slots_with(&|replica| is_current(replica) && (fills(replica) || tally.has_completed(service, replica)));
+        let filled = count_slots(&replicas, &wanted, &|replica| fills_slot(service, replica));
+        let filled_current = count_slots(&replicas, &wanted, &|replica| {
+            is_current(replica) && fills_slot(service, replica)
+        });
+        let finished = count_slots(&replicas, &wanted, &|replica| {
+            is_current(replica) && (fills_slot(service, replica) || tally.has_completed(service, replica))
+        });
         // No replica is missing from a sleeping service, so that nothing alarms.
         let is_asleep = service.suspension == Some(gantry_model::object::Suspension::Asleep);
         tally.counts.desired = if is_asleep { 0 } else { count(wanted.slots.len()) };
@@ -208,6 +200,23 @@ impl<'a> Tally<'a> {
         }
         text
     }
+}
+
+/// Whether the replica does what its slot is for: that of a job has completed, and any other receives traffic.
+fn fills_slot(service: &Service, replica: &Replica) -> bool {
+    match service.spec.mode.is_job() {
+        true => replica.observed.phase == Phase::Completed,
+        false => replica.is_endpoint(),
+    }
+}
+
+/// Counts the desired slots that have a replica for which `is_counted` holds.
+fn count_slots(replicas: &[&Replica], wanted: &DesiredSlots, is_counted: &dyn Fn(&Replica) -> bool) -> u32 {
+    let counted = replicas.iter().filter(|replica| is_counted(replica));
+    let mut slots: Vec<Slot> = counted.map(|replica| replica.slot).collect();
+    slots.sort_unstable();
+    slots.dedup();
+    count(slots.iter().filter(|slot| wanted.slots.contains(*slot)).count())
 }
 
 fn count(slots: usize) -> u32 {

@@ -10,11 +10,12 @@ use gantry_state::State;
 use crate::names::{display_name, not_serving_reason};
 use crate::reports::tally::Tally;
 use crate::requirements::blocker::blocked;
+use crate::requirements::initializer::may_run;
 use crate::requirements::retry::job_failure;
 use crate::requirements::unhealthy::is_kept_unhealthy;
 use crate::requirements::{depends, strategy};
 use crate::scaling::sleep;
-use crate::slots::preparation_status;
+use crate::slots::{fence, preparation_status, stateful};
 
 /// Consecutive rejections after which a slot counts as failed. The backoff reaches the third attempt after 15 s.
 const REJECTIONS_MAX: usize = 3;
@@ -101,10 +102,7 @@ pub(crate) fn suspended(state: &State, service: &Service) -> Option<Verdict> {
             Some(Blocker::Pending) | None => Verdict::Progressing(ConditionReason::WaitingForDependency, gate.summary),
         });
     }
-    let runs = |replica: &Replica| {
-        !replica.observed.phase.is_terminal() && replica.node.is_none_or(|node| state.is_ready(node))
-    };
-    if !state.replicas_of(service.id).any(runs) {
+    if !state.replicas_of(service.id).any(|replica| may_run(state, replica)) {
         return Some(Verdict::Converged(ConditionReason::Stopped, "stopped".to_string()));
     }
     let message = match depends::stopped_first(state, service) {
@@ -136,26 +134,13 @@ fn pending_reason(state: &State, service: &Service, tally: &Tally<'_>) -> String
         return progress;
     }
     // An ordered rollout with limits also waits for old replicas.
-    let awaits_old = service.spec.update.limits().is_some() && crate::slots::stateful::is_ordered(service);
+    let awaits_old = service.spec.update.limits().is_some() && stateful::is_ordered(service);
     let is_current = |replica: &&&Replica| (awaits_old || replica.revision == service.revision) && replica.is_active();
     let mut current = tally.replicas.iter().filter(is_current);
     let reason = current.find_map(|replica| {
         let reason = not_serving_reason(replica)?;
         Some(format!("{}: {reason}", display_name(state, replica)))
     });
-    // The slot of an exclusive replica that was stopped on an unreachable node stays empty.
-    let unfenced = || {
-        let mut stopped = state
-            .replicas_of(service.id)
-            .filter(|replica| replica.desired > Desired::Run);
-        stopped.find_map(|replica| {
-            Some(format!(
-                "{}: {}",
-                display_name(state, replica),
-                crate::slots::fence::explain(state, replica)?.0
-            ))
-        })
-    };
     let is_rolling = service.rollout.as_deref().is_some_and(Rollout::is_running);
     let limits = service.spec.update.limits().filter(|_| is_rolling);
     match reason {
@@ -165,9 +150,21 @@ fn pending_reason(state: &State, service: &Service, tally: &Tally<'_>) -> String
         None if limits.is_some_and(|limits| limits.replacement == Replacement::OnDelete) => {
             "old replicas are replaced only when their pods are deleted".to_string()
         }
-        None if crate::is_exclusive(&service.spec) => unfenced().unwrap_or_default(),
+        // The slot of an exclusive replica that was stopped on an unreachable node stays empty.
+        None if crate::is_exclusive(&service.spec) => describe_unfenced(state, service).unwrap_or_default(),
         reason => reason.unwrap_or_default(),
     }
+}
+
+/// Explains why a stopped replica may still run on an unreachable node.
+fn describe_unfenced(state: &State, service: &Service) -> Option<String> {
+    let mut stopped = state
+        .replicas_of(service.id)
+        .filter(|replica| replica.desired > Desired::Run);
+    stopped.find_map(|replica| {
+        let (reason, _) = fence::explain(state, replica)?;
+        Some(format!("{}: {reason}", display_name(state, replica)))
+    })
 }
 
 /// Describes a replica that is unhealthy and that nothing restarts.

@@ -17,6 +17,8 @@ use gantry_state::State;
 use crate::remedies;
 use crate::requirements::blocker::blocked;
 use crate::requirements::{desired, predecessor, retry, strategy, undone};
+use crate::scaling::waking;
+use crate::storage::pod_claims;
 
 /// Restarts without ever becoming healthy after which a dependency counts as failed; Docker's default for health check retries.
 const RESTARTS_UNHEALTHY_MAX: u32 = 3;
@@ -132,7 +134,7 @@ pub(crate) fn gate(state: &State, service: &Service) -> Option<Explanation> {
     if service.spec.image_pull.pending {
         return pull_gate(service);
     }
-    if let Some(gate) = crate::storage::pod_claims::service_gate(state, service) {
+    if let Some(gate) = pod_claims::service_gate(state, service) {
         return Some(gate);
     }
     if predecessor::has_identity(service)
@@ -213,7 +215,7 @@ pub(crate) fn start_gate(state: &State, service: &Service) -> Option<Explanation
         is_update: true,
         is_resumed: true,
     };
-    if !crate::scaling::waking::is_waking(state, service) {
+    if !waking::is_waking(state, service) {
         return gate(state, service).or_else(|| explain_unmet(&check, |_, _| true));
     }
     // Had it stayed awake, neither a new revision nor a failed dependency would have stopped it. It waits only for those that are starting.

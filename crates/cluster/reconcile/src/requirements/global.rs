@@ -11,7 +11,7 @@ use gantry_scheduler::{Tenant, eligible, may_stay};
 use gantry_state::State;
 
 use crate::plan::DesiredSlots;
-use crate::storage::{csi_placement, volumes};
+use crate::storage::{csi_placement, move_group, volumes};
 
 /// Returns the nodes that should run the service, in ID order.
 pub(crate) fn slots(state: &State, service: &Service) -> DesiredSlots {
@@ -54,5 +54,5 @@ pub(crate) fn slots(state: &State, service: &Service) -> DesiredSlots {
 pub(crate) fn is_still_draining(state: &State, node: NodeId) -> bool {
     let mut replicas = state.replicas_on(node).filter(|replica| replica.holds_resources());
     replicas.any(|replica| matches!(replica.slot, Slot::Index(_)) && volumes::explain(state, replica).is_none())
-        || crate::storage::move_group::has_leaving_volumes(state, node)
+        || move_group::has_leaving_volumes(state, node)
 }

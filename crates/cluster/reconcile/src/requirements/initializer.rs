@@ -30,21 +30,25 @@ pub(crate) fn initialization(
         return Initialization::Done;
     }
     let is_initializer = |replica: &&&Replica| replica.revision == revision && replica.extra.is_initializer;
-    let may_run = |replica: &&Replica| {
-        !replica.observed.phase.is_terminal() && replica.node.is_none_or(|node| state.is_ready(node))
-    };
-    // Its own slot retries, as far as the restart policy allows.
-    let has_failed = |replica: &&Replica| {
-        replica.slot != slot
-            && replica.desired == Desired::Run
-            && matches!(replica.observed.phase, Phase::Failed | Phase::Rejected)
-    };
     let slots = replicas.chunk_by(|left, right| left.slot == right.slot);
     let mut newest = slots.filter_map(<[_]>::last).filter(is_initializer);
-    match replicas.iter().filter(is_initializer).any(may_run) || newest.any(has_failed) {
+    // Its own slot retries, as far as the restart policy allows.
+    let has_failed_elsewhere = newest.any(|replica| replica.slot != slot && has_failed(replica));
+    let mut initializers = replicas.iter().filter(is_initializer);
+    match has_failed_elsewhere || initializers.any(|replica| may_run(state, replica)) {
         true => Initialization::Pending,
         false => Initialization::Due,
     }
+}
+
+/// Whether the replica has not ended, and is pending or on a node that is up.
+pub(crate) fn may_run(state: &State, replica: &Replica) -> bool {
+    !replica.observed.phase.is_terminal() && replica.node.is_none_or(|node| state.is_ready(node))
+}
+
+/// Whether the replica has failed or was rejected, and is still desired to run.
+fn has_failed(replica: &Replica) -> bool {
+    replica.desired == Desired::Run && matches!(replica.observed.phase, Phase::Failed | Phase::Rejected)
 }
 
 /// Returns whether a replica of the revision has started, and the service has not been stopped since. A restart and a rollback
@@ -59,10 +63,14 @@ fn has_run(service: &Service, replicas: &[&Replica], revision: u32) -> bool {
         let is_restart = service.metadata.restart_revision == Some(revision) && started(rollout.from).next().is_some();
         rollout.is_running() && rollout.to == revision && (is_restart || rollout.kind == RolloutKind::Rollback)
     });
-    let was_moved = |replica: &&Replica| {
-        let reason = &replica.desired_reason;
-        replica.is_disrupted() || reason.is(StopCause::VolumeMoved) || reason.is(StopCause::Relocated)
-    };
     let latest = started(revision).max_by_key(|replica| replica.created_at);
-    is_continued || started(revision).any(|replica| replica.desired == Desired::Run) || latest.is_some_and(was_moved)
+    is_continued
+        || started(revision).any(|replica| replica.desired == Desired::Run)
+        || latest.is_some_and(|replica| was_stopped_to_move(replica))
+}
+
+/// Whether the replica was stopped only to continue on another node.
+fn was_stopped_to_move(replica: &Replica) -> bool {
+    let reason = &replica.desired_reason;
+    replica.is_disrupted() || reason.is(StopCause::VolumeMoved) || reason.is(StopCause::Relocated)
 }

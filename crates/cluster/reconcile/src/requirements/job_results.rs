@@ -60,15 +60,13 @@ impl<'a> JobResults<'a> {
 
     /// Whether one of the job's success rules holds.
     pub(crate) fn meets_success_rule(&self, spec: &ServiceSpec) -> bool {
-        let holds = |rule: &SuccessRule| {
-            let is_listed = |index: &u32| {
-                let position = rule.indexes.partition_point(|range| range.last < *index);
-                rule.indexes.is_empty() || rule.indexes.get(position).is_some_and(|range| range.first <= *index)
-            };
-            let indexes = self.succeeded.iter().filter_map(|slot| slot.index());
-            indexes.filter(is_listed).count() >= rule.count as usize
-        };
-        spec.job.success_rules.iter().any(holds)
+        spec.job.success_rules.iter().any(|rule| self.meets(rule))
+    }
+
+    /// Whether enough of the slots that the rule lists have succeeded.
+    fn meets(&self, rule: &SuccessRule) -> bool {
+        let indexes = self.succeeded.iter().filter_map(|slot| slot.index());
+        indexes.filter(|index| is_listed(rule, *index)).count() >= rule.count as usize
     }
 }
 
@@ -78,20 +76,31 @@ fn is_interrupted(replica: &Replica) -> bool {
     (reason.is_disruption() || reason.is(StopCause::Deleted)) && !replica.observed.is_interrupted_by_shutdown()
 }
 
+/// Whether the rule applies to the slot with this index. A rule without indexes applies to all.
+fn is_listed(rule: &SuccessRule, index: u32) -> bool {
+    let position = rule.indexes.partition_point(|range| range.last < index);
+    rule.indexes.is_empty() || rule.indexes.get(position).is_some_and(|range| range.first <= index)
+}
+
 /// Whether a replica of a job has done its work.
 pub(crate) fn has_succeeded(spec: &ServiceSpec, replica: &Replica) -> bool {
-    let has_exited_cleanly = || {
-        let statuses = replica.observed.container_statuses(&spec.template);
-        spec.template.containers.iter().all(|main| {
-            let status = statuses.iter().find(|status| status.name == main.name);
-            status
-                .and_then(|status| status.last_exit)
-                .is_some_and(|exit| exit.code == 0)
-        })
-    };
     let phase = replica.observed.phase;
     phase == Phase::Completed
-        || (phase == Phase::Stopped && spec.job.awaits_exit && is_interrupted(replica) && has_exited_cleanly())
+        || (phase == Phase::Stopped
+            && spec.job.awaits_exit
+            && is_interrupted(replica)
+            && has_exited_cleanly(spec, replica))
+}
+
+/// Whether every main container has exited with code 0.
+fn has_exited_cleanly(spec: &ServiceSpec, replica: &Replica) -> bool {
+    let statuses = replica.observed.container_statuses(&spec.template);
+    spec.template.containers.iter().all(|main| {
+        let status = statuses.iter().find(|status| status.name == main.name);
+        status
+            .and_then(|status| status.last_exit)
+            .is_some_and(|exit| exit.code == 0)
+    })
 }
 
 /// Returns whether a replica of a job has failed. An interruption may be a failure too, because the replica may have done part of the work.
@@ -124,16 +133,24 @@ pub(crate) fn failure_of(spec: &ServiceSpec, replica: &Replica) -> Option<(Failu
 }
 
 fn matches_rule(rule: &FailureRule, spec: &ServiceSpec, replica: &Replica) -> bool {
-    let has_code = |status: &ObservedContainer| {
-        let code = status.last_exit.map(|exit| exit.code).filter(|code| *code != 0);
-        rule.container.as_ref().is_none_or(|name| *name == status.name)
-            && code.is_some_and(|code| rule.exit_codes.contains(&code) != rule.is_inverted)
-    };
-    let has_condition = |pattern: &ConditionPattern| {
-        let mut written = replica.metadata().conditions.iter();
-        (pattern.kind == CONDITION_DISRUPTED && pattern.status == Some(true) && replica.is_disrupted())
-            || written.any(|condition| condition.kind == pattern.kind && condition.status == pattern.status)
-    };
-    rule.conditions.iter().any(has_condition)
-        || replica.observed.container_statuses(&spec.template).iter().any(has_code)
+    rule.conditions.iter().any(|pattern| has_condition(replica, pattern))
+        || replica
+            .observed
+            .container_statuses(&spec.template)
+            .iter()
+            .any(|status| matches_exit(rule, status))
+}
+
+/// Whether a client has written the condition, or it is that of a disruption and the replica was disrupted.
+fn has_condition(replica: &Replica, pattern: &ConditionPattern) -> bool {
+    let mut written = replica.metadata().conditions.iter();
+    (pattern.kind == CONDITION_DISRUPTED && pattern.status == Some(true) && replica.is_disrupted())
+        || written.any(|condition| condition.kind == pattern.kind && condition.status == pattern.status)
+}
+
+/// Whether the rule covers the container and its last exit code. No rule covers code 0.
+fn matches_exit(rule: &FailureRule, status: &ObservedContainer) -> bool {
+    let code = status.last_exit.map(|exit| exit.code).filter(|code| *code != 0);
+    rule.container.as_ref().is_none_or(|name| *name == status.name)
+        && code.is_some_and(|code| rule.exit_codes.contains(&code) != rule.is_inverted)
 }

@@ -28,15 +28,18 @@ pub fn retry(state: &State, service: &Service) -> Option<Retry> {
     if let Some(failure) = failure(state, service) {
         return Some(Retry::Revision(failure));
     }
-    let is_rejected = |replica: &Replica| replica.desired == Desired::Run && replica.observed.phase == Phase::Rejected;
-    let is_down =
-        |replica: &&Replica| is_rejected(replica) || (has_failed_permanently(replica) && !service.spec.mode.is_job());
     let failed: Vec<ReplicaId> = latest(state, service)
         .into_values()
-        .filter(is_down)
+        .filter(|replica| is_down(service, replica))
         .map(|replica| replica.id)
         .collect();
     (!failed.is_empty()).then_some(Retry::Replicas(failed))
+}
+
+/// Whether nothing restarts the replica until the service is applied again. The failures of a job count for the job as a whole.
+fn is_down(service: &Service, replica: &Replica) -> bool {
+    let is_rejected = replica.desired == Desired::Run && replica.observed.phase == Phase::Rejected;
+    is_rejected || (has_failed_permanently(replica) && !service.spec.mode.is_job())
 }
 
 /// Returns the replicas that have completed and that an apply runs again, as `docker compose up` does. A job runs once per revision.

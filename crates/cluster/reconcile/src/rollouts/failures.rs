@@ -14,15 +14,18 @@ use crate::slots::slot::is_terminating;
 
 /// Returns this rollout's replicas that failed within the monitor period and have not been counted yet.
 pub(crate) fn new_failures(builder: &PlanBuilder<'_>, rollout: &Rollout, monitor: DurationMs) -> Vec<ReplicaId> {
-    let is_from_rollout =
-        |replica: &&Replica| replica.revision == rollout.to && replica.created_at >= rollout.started_at;
-    let replicas = builder.replicas().filter(is_from_rollout);
+    let replicas = builder.replicas().filter(|replica| is_from_rollout(rollout, replica));
     replicas
         .filter(|replica| replica.desired == Desired::Run && !rollout.failed.contains(&replica.id))
         .filter(|replica| !is_finished(builder, replica) && !is_on_unwritable_node(builder, replica))
         .filter(|replica| failed_at(replica).is_some_and(|at| counts(rollout, replica, at, monitor)))
         .map(|replica| replica.id)
         .collect()
+}
+
+/// Whether the rollout has created the replica.
+fn is_from_rollout(rollout: &Rollout, replica: &Replica) -> bool {
+    replica.revision == rollout.to && replica.created_at >= rollout.started_at
 }
 
 /// Whether the replica's node cannot write, which is no fault of the revision.
@@ -75,12 +78,16 @@ fn failed_at(replica: &Replica) -> Option<Timestamp> {
 
 /// Whether a container was restarted, other than after a power cut.
 fn has_crashed(observed: &Observed) -> bool {
-    let is_crash = |restarts: u32, exit: Option<Exit>| restarts > 0 && exit.is_none_or(|exit| !exit.vanished);
     if observed.containers.is_empty() {
         return is_crash(observed.restarts, *observed.last_exit);
     }
     let mut containers = observed.containers.iter();
     containers.any(|container| is_crash(container.restarts, container.last_exit))
+}
+
+/// Whether a container with these restarts and this last exit has crashed. One that has vanished has lost its power.
+fn is_crash(restarts: u32, exit: Option<Exit>) -> bool {
+    restarts > 0 && exit.is_none_or(|exit| !exit.vanished)
 }
 
 /// Returns the replicas that block their slot for longer than `deadline`: new ones that are not ready and old ones that
@@ -119,21 +126,35 @@ pub(crate) fn stuck(
 /// Returns the replica that an in-flight slot is waiting for, and since when by the leader's clock.
 fn blocking_replica(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout) -> Option<(ReplicaId, Timestamp)> {
     let replicas = builder.slot(slot);
-    let open = |replica: &&&Replica| {
-        let is_excused = is_on_unwritable_node(builder, replica) || replica.observed.is_interrupted_by_shutdown();
-        !rollout.failed.contains(&replica.id) && !is_excused
-    };
-    let is_new = |replica: &&&Replica| replica.revision == rollout.to && replica.is_active() && !replica.is_ready();
-    if let Some(new) = replicas.iter().filter(open).rfind(is_new) {
+    if let Some(new) = replicas
+        .iter()
+        .filter(|replica| may_miss_deadline(builder, rollout, replica))
+        .rfind(|replica| is_starting(rollout, replica))
+    {
         return Some((new.id, new.created_at.max(reachable_since(builder, new))));
     }
-    let leaving = |replica: &&&Replica| {
-        replica.desired > Desired::Run
-            && (is_old_and_alive(builder, replica, rollout.to)
-                || replicas.last().is_some_and(|last| last.id == replica.id))
-    };
-    let old = replicas.iter().filter(open).find(leaving)?;
+    let old = replicas
+        .iter()
+        .filter(|replica| may_miss_deadline(builder, rollout, replica))
+        .find(|replica| is_leaving(builder, rollout, replica, replicas))?;
     Some((old.id, exit_due(builder, last_to_stop(builder, old, replicas))))
+}
+
+/// Whether a missed deadline would count against the replica: it has not failed already, and its node is not to blame.
+fn may_miss_deadline(builder: &PlanBuilder<'_>, rollout: &Rollout, replica: &Replica) -> bool {
+    let is_excused = is_on_unwritable_node(builder, replica) || replica.observed.is_interrupted_by_shutdown();
+    !rollout.failed.contains(&replica.id) && !is_excused
+}
+
+/// Whether the replica has the new revision, and has yet to become ready.
+fn is_starting(rollout: &Rollout, replica: &Replica) -> bool {
+    replica.revision == rollout.to && replica.is_active() && !replica.is_ready()
+}
+
+/// Whether the replica is desired to stop, and is either an old one that still runs or the last of its slot's `replicas`.
+fn is_leaving(builder: &PlanBuilder<'_>, rollout: &Rollout, replica: &Replica, replicas: &[&Replica]) -> bool {
+    replica.desired > Desired::Run
+        && (is_old_and_alive(builder, replica, rollout.to) || replicas.last().is_some_and(|last| last.id == replica.id))
 }
 
 /// Returns the replica of `slot` whose stop is timed. A `replica` that has ended or is unreachable stands for its empty slot, so the slot's

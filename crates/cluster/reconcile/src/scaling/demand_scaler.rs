@@ -356,10 +356,6 @@ impl DemandScaler {
         let now = moment.now;
         let capacity = each.saturating_mul(moment.current);
         let usage = |window| self.cpu(now, window);
-        let saturated_for = |samples: u32| {
-            let saturated = self.measured(now).filter(|load| load.saturated >= samples).count();
-            saturated > 0 && saturated * 4 >= self.serving.len() * 3 && self.has_same_replicas(now)
-        };
         let has_requests = self.traffic(now, SHORT).completed > 0;
         let (samples, percent) = if has_requests {
             SATURATED_WITH_REQUESTS
@@ -367,19 +363,15 @@ impl DemandScaler {
             SATURATED
         };
         let (metric, rise) = match moment.backlog {
-            Backlog::Growing(percent) if saturated_for(1) => ("CPU demand", Some(percent_of(usage(INSTANT), percent))),
+            Backlog::Growing(percent) if self.is_saturated_for(1, now) => {
+                ("CPU demand", Some(percent_of(usage(INSTANT), percent)))
+            }
             Backlog::Shrinking => ("CPU usage", None),
-            Backlog::Growing(_) | Backlog::Steady if saturated_for(samples) => {
+            Backlog::Growing(_) | Backlog::Steady if self.is_saturated_for(samples, now) => {
                 ("CPU demand", Some(percent_of(usage(INSTANT), percent)))
             }
             Backlog::Growing(_) | Backlog::Steady => {
-                let sustained = |window, percent| {
-                    let load = usage(window).min(usage(SETTLE)).min(usage(INSTANT));
-                    (load > percent_of(capacity, percent)).then_some(load)
-                };
-                let load = CPU_THRESHOLDS
-                    .into_iter()
-                    .find_map(|(window, percent)| sustained(window, percent));
+                let load = self.sustained_cpu(capacity, now);
                 ("CPU usage", load.filter(|_| self.has_same_replicas(now)))
             }
         };
@@ -390,6 +382,24 @@ impl DemandScaler {
             rise: rise.filter(|load| exceeds(*load, capacity)),
             steady: moment.steady(usage).saturating_add(self.unmeasured(each, moment)),
         }
+    }
+
+    /// Returns the CPU usage in millicores that has lasted for the window of one of the [`CPU_THRESHOLDS`], and exceeds its share
+    /// of `capacity`.
+    fn sustained_cpu(&self, capacity: u64, now: DurationMs) -> Option<u64> {
+        CPU_THRESHOLDS.into_iter().find_map(|(window, percent)| {
+            let load = self
+                .cpu(now, window)
+                .min(self.cpu(now, SETTLE))
+                .min(self.cpu(now, INSTANT));
+            (load > percent_of(capacity, percent)).then_some(load)
+        })
+    }
+
+    /// Whether three quarters of an unchanged set of replicas have been saturated for this many samples.
+    fn is_saturated_for(&self, samples: u32, now: DurationMs) -> bool {
+        let saturated = self.measured(now).filter(|load| load.saturated >= samples).count();
+        saturated > 0 && saturated * 4 >= self.serving.len() * 3 && self.has_same_replicas(now)
     }
 
     fn by_memory(&self, each: u64, target: String, moment: &Moment) -> Estimate {

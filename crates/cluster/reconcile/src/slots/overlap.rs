@@ -22,27 +22,29 @@ const CAPACITY_FILTERS: [Filter; 4] = [
 pub(crate) fn order(builder: &PlanBuilder<'_>, config: &UpdateConfig, slots: usize) -> UpdateOrder {
     let spec = &builder.service.spec;
     let stops_all = strategy::batch(config, slots) >= slots && !config.allow_downtime;
-    let can_overlap = || {
-        let outgoing = builder
-            .replicas()
-            .filter(|replica| replica.revision != builder.service.revision && replica.holds_resources());
-        let is_continued = |replica: &Replica| {
-            writable_layers::continues(builder.view.state, builder.service, replica, builder.service.revision)
-        };
-        let mut outgoing = outgoing.map(|replica| (builder.spec_without_changes(replica), is_continued(replica)));
-        is_service_stateless(builder)
-            && outgoing.all(|(old, is_continued)| {
-                !is_continued && is_stateless(old) && !(has_host_port(old) && has_host_port(spec))
-            })
-    };
     let mut specs = builder
         .replicas()
         .map(|replica| builder.spec_without_changes(replica))
         .chain([spec]);
-    if stops_all && specs.any(|spec| takes_requests(spec)) && can_overlap() {
+    if stops_all && specs.any(|spec| takes_requests(spec)) && can_overlap(builder) {
         return UpdateOrder::StartFirst;
     }
     budget::order(builder.budget, strategy::order(config))
+}
+
+/// Whether new replicas can run beside all outgoing ones, which share no data, writable layer or host port with them.
+fn can_overlap(builder: &PlanBuilder<'_>) -> bool {
+    let service = builder.service;
+    let mut outgoing = builder
+        .replicas()
+        .filter(|replica| replica.revision != service.revision && replica.holds_resources());
+    is_service_stateless(builder)
+        && outgoing.all(|replica| {
+            let old = builder.spec_without_changes(replica);
+            !writable_layers::continues(builder.view.state, service, replica, service.revision)
+                && is_stateless(old)
+                && !(has_host_port(old) && has_host_port(&service.spec))
+        })
 }
 
 fn takes_requests(spec: &ServiceSpec) -> bool {

@@ -114,16 +114,17 @@ pub(crate) fn disposition(builder: &PlanBuilder<'_>, replica: &Replica, wanted: 
 /// is scaled to zero. Its record would also keep its temporary volumes.
 fn keeps_logs(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
     let has_node = replica.node.is_some_and(|node| builder.view.state.node(node).is_some());
-    let is_newest = || {
-        builder
-            .slot(replica.slot)
-            .last()
-            .is_some_and(|last| last.id == replica.id)
-    };
     let spec = &builder.service.spec;
     let is_scaled_to_zero = spec.mode == (Mode::Replicated { replicas: 0 })
         && !spec.behavior.temporary_anonymous_volumes()
         && replica.slot.index().is_some_and(|index| index < LOG_SLOTS_MAX);
-    let is_last = || replica.is_active() || was_scaled_in(replica) || (replica.desired == Desired::Run && is_newest());
-    has_node && (is_scaled_to_zero || (spec.mode == Mode::Global && is_last()))
+    has_node && (is_scaled_to_zero || (spec.mode == Mode::Global && is_last(builder, replica)))
+}
+
+/// Whether no later replica has replaced this one in its slot.
+fn is_last(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
+    let newest = builder.slot(replica.slot).last();
+    replica.is_active()
+        || was_scaled_in(replica)
+        || (replica.desired == Desired::Run && newest.is_some_and(|newest| newest.id == replica.id))
 }

@@ -37,21 +37,26 @@ pub(crate) fn over_quota(
     config: &UpdateConfig,
     slots: &[(Slot, SlotProgress)],
 ) -> Vec<Slot> {
-    let is_new = |replica: &&Replica| {
-        replica.revision == rollout.to && (replica.is_active() || replica.created_at >= rollout.started_at)
-    };
-    let is_vacant = |(slot, progress): &&(Slot, SlotProgress)| match progress {
-        SlotProgress::Fresh => true,
-        SlotProgress::InFlight => !builder.slot(*slot).iter().any(is_new),
-        SlotProgress::Waiting { .. } | SlotProgress::Held | SlotProgress::Settled => false,
-    };
-    let (vacant, filled): (Vec<_>, Vec<_>) = slots.iter().partition(is_vacant);
+    let (vacant, filled): (Vec<_>, Vec<_>) = slots
+        .iter()
+        .partition(|(slot, progress)| is_vacant(builder, rollout, *slot, progress));
     let new = filled
         .iter()
         .filter(|(_, progress)| !matches!(progress, SlotProgress::Waiting { .. }))
         .count();
     let remaining_quota = config.strategy.share(rollout.stage, slots.len()).saturating_sub(new);
     vacant.iter().skip(remaining_quota).map(|(slot, _)| *slot).collect()
+}
+
+/// Whether the slot has neither an old replica to replace nor a replica of this rollout.
+fn is_vacant(builder: &PlanBuilder<'_>, rollout: &Rollout, slot: Slot, progress: &SlotProgress) -> bool {
+    match progress {
+        SlotProgress::Fresh => true,
+        SlotProgress::InFlight => !builder.slot(slot).iter().any(|replica| {
+            replica.revision == rollout.to && (replica.is_active() || replica.created_at >= rollout.started_at)
+        }),
+        SlotProgress::Waiting { .. } | SlotProgress::Held | SlotProgress::Settled => false,
+    }
 }
 
 /// Holds a settled stage or advances to the next. Returns false if no stage is left.

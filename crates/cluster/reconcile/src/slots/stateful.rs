@@ -43,12 +43,7 @@ pub(crate) fn may_scale_in(builder: &PlanBuilder<'_>, replica: &Replica) -> bool
         return true;
     }
     let spec = &builder.service.spec;
-    let is_unready = |slot: Slot| !builder.slot(slot).iter().any(|replica| replica.is_endpoint());
-    let is_lower_unready = |other: &Replica| other.slot < replica.slot && other.is_active() && !other.is_endpoint();
-    if spec.behavior.scale_in_waits_for_readiness()
-        && (spec.numbered_slots().any(is_unready)
-            || (!replica.is_endpoint() && builder.replicas().any(is_lower_unready)))
-    {
+    if spec.behavior.scale_in_waits_for_readiness() && awaits_readiness(builder, replica) {
         return false;
     }
     let higher = builder.replicas().rev().take_while(|other| other.slot > replica.slot);
@@ -56,16 +51,22 @@ pub(crate) fn may_scale_in(builder: &PlanBuilder<'_>, replica: &Replica) -> bool
     !higher.any(|other| other.is_active() || is_terminating(builder, other))
 }
 
+/// Whether a slot that is to remain does not serve, or neither this replica nor a lower one does.
+fn awaits_readiness(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
+    let mut remaining = builder.service.spec.numbered_slots();
+    let mut lower = builder
+        .replicas()
+        .filter(|other| other.slot < replica.slot && other.is_active());
+    remaining.any(|slot| !builder.slot(slot).iter().any(|other| other.is_endpoint()))
+        || (!replica.is_endpoint() && lower.any(|other| !other.is_endpoint()))
+}
+
 /// Deletes the replicas that the node of their template has no room for, so that the next plan replaces them. The interval doubles.
 pub(crate) fn replace_rejected(builder: &mut PlanBuilder<'_>) {
     if !builder.service.spec.behavior.replaces_rejected_replicas {
         return;
     }
-    let has_no_room = |replica: &&Replica| {
-        let mut rejections = replica.explanation.iter().flat_map(|why| &why.rejections);
-        overlap::is_unschedulable(replica) && rejections.any(|rejection| ADMISSION_FILTERS.contains(&rejection.filter))
-    };
-    for replica in builder.replicas().filter(has_no_room) {
+    for replica in builder.replicas().filter(|replica| has_no_room(replica)) {
         let waited = replica.created_at.since(builder.service.updated_at);
         let due = replica.created_at.after(waited.max(BACKOFF_FIRST));
         if due <= builder.view.now {
@@ -74,4 +75,10 @@ pub(crate) fn replace_rejected(builder: &mut PlanBuilder<'_>) {
             builder.requeue_at(due);
         }
     }
+}
+
+/// Whether the replica is unschedulable for a reason for which a kubelet would reject it.
+fn has_no_room(replica: &Replica) -> bool {
+    let mut rejections = replica.explanation.iter().flat_map(|why| &why.rejections);
+    overlap::is_unschedulable(replica) && rejections.any(|rejection| ADMISSION_FILTERS.contains(&rejection.filter))
 }

@@ -66,16 +66,20 @@ fn nodes_of(state: &State, service: &Service) -> Vec<NodeId> {
 pub(crate) fn moved_away(state: &State, replica: &Replica, spec: &ServiceSpec) -> Option<String> {
     let own = replica.node.filter(|_| replica.slot.index().is_some())?;
     // This spares the usual case a visit of all replicas of the joined services.
-    let is_here = |name: &Name| {
-        let mut first = state
-            .replicas_on(own)
-            .filter(|replica| replica.slot == Slot::Index(1) && replica.is_active());
-        first.any(|candidate| candidate.namespace == replica.namespace && candidate.service_name == *name)
-    };
-    let source = spec.joined_services().find(|name| !is_here(name))?;
+    let source = spec
+        .joined_services()
+        .find(|name| !runs_on(state, own, &replica.namespace, name))?;
     let nodes = nodes(state, &replica.namespace, spec)?;
     let home = state.node(*nodes.first().filter(|_| !nodes.contains(&own))?)?;
     Some(format!("service {source} moved to node {}", home.name))
+}
+
+/// Whether the first slot of a service has an active replica on the node.
+fn runs_on(state: &State, node: NodeId, namespace: &Name, service: &Name) -> bool {
+    let mut first = state
+        .replicas_on(node)
+        .filter(|replica| replica.slot == Slot::Index(1) && replica.is_active());
+    first.any(|replica| replica.namespace == *namespace && replica.service_name == *service)
 }
 
 /// For messages: `the volumes of service 'db'`.

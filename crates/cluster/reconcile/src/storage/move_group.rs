@@ -33,6 +33,16 @@ pub struct MoveGroup {
     services: BTreeSet<ServiceId>,
 }
 
+/// The order of the suitable targets of a group. The lowest is chosen, and earlier fields decide first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct TargetRank<T> {
+    /// The aborted moves of this data to the node.
+    failed_moves: usize,
+    preference: T,
+    /// The node's replicas, and the moves of other data to it.
+    load: usize,
+}
+
 impl MoveGroup {
     /// Returns the group of a record.
     ///
@@ -174,9 +184,8 @@ impl MoveGroup {
                     service: service.object(),
                 });
             }
-            let has_device = |kind: &MountKind| matches!(kind, MountKind::Volume { device: Some(device), .. } if !device.is_shared() && device.kind != "tmpfs");
             let mut mounts = spec.containers().flat_map(|container| &container.mounts);
-            if mounts.any(|mount| has_device(&mount.kind)) {
+            if mounts.any(|mount| is_on_local_device(&mount.kind)) {
                 return Err(MoveError::Device {
                     service: service.object(),
                 });
@@ -335,22 +344,20 @@ impl MoveGroup {
     /// # Errors
     /// Why no node is suitable.
     pub fn choose_standby(&self, state: &State, excluded: Option<NodeId>) -> Result<NodeId, MoveError> {
-        let copies = |node: &Node| {
-            let standbys = state
-                .volume_moves()
-                .filter(|volume_move| volume_move.phase == MovePhase::Standby);
-            standbys
-                .filter(|volume_move| volume_move.transfer.target == node.id)
-                .count()
-        };
-        let check = |node: &Node| match Some(node.id) == excluded || copies(node) >= STANDBYS_MAX {
-            true => Err(MoveError::target(node, TargetProblem::TooManyStandbys)),
-            false => self.check_target(state, node),
-        };
         let zone = state.node(self.source).and_then(Node::zone);
-        self.choose(state, check, |node| {
-            (zone.is_some() && node.zone() == zone, copies(node))
-        })
+        self.choose(
+            state,
+            |node| self.check_standby_target(state, node, excluded),
+            |node| (zone.is_some() && node.zone() == zone, standbys_on(state, node.id)),
+        )
+    }
+
+    /// Like [`Self::check_target`], for a standby copy that is not on `excluded`.
+    fn check_standby_target(&self, state: &State, node: &Node, excluded: Option<NodeId>) -> Result<(), MoveError> {
+        if Some(node.id) == excluded || standbys_on(state, node.id) >= STANDBYS_MAX {
+            return Err(MoveError::target(node, TargetProblem::TooManyStandbys));
+        }
+        self.check_target(state, node)
     }
 
     fn choose<T: Ord>(
@@ -360,25 +367,43 @@ impl MoveGroup {
         preference: impl Fn(&Node) -> T,
     ) -> Result<NodeId, MoveError> {
         let others = || state.nodes().filter(|node| node.id != self.source);
-        let rank = |node: &&Node| {
-            let has_failed = |volume_move: &&VolumeMove| {
-                volume_move.phase == MovePhase::Aborted
-                    && volume_move.transfer.target == node.id
-                    && !volume_move.keys.is_disjoint(&self.keys)
-            };
-            let replicas = state.replicas_on(node.id).filter(|replica| replica.holds_resources());
-            let load = replicas.count() + self.incoming(state, node.id).count();
-            (state.volume_moves().filter(has_failed).count(), preference(node), load)
-        };
         let suitable = others().filter(|node| check(node).is_ok());
         suitable
-            .min_by_key(rank)
+            .min_by_key(|node| self.rank(state, node.id, preference(node)))
             .map(|node| node.id)
             .ok_or_else(|| match others().find_map(|node| check(node).err()) {
                 Some(example) => MoveError::NoSuitableNode(Box::new(example)),
                 None => MoveError::NoOtherNode,
             })
     }
+
+    /// Returns how the node compares with other targets.
+    fn rank<T>(&self, state: &State, node: NodeId, preference: T) -> TargetRank<T> {
+        let failed = state.volume_moves().filter(|volume_move| {
+            volume_move.phase == MovePhase::Aborted
+                && volume_move.transfer.target == node
+                && !volume_move.keys.is_disjoint(&self.keys)
+        });
+        let replicas = state.replicas_on(node).filter(|replica| replica.holds_resources());
+        TargetRank {
+            failed_moves: failed.count(),
+            preference,
+            load: replicas.count() + self.incoming(state, node).count(),
+        }
+    }
+}
+
+/// Counts the standby copies on the node.
+fn standbys_on(state: &State, node: NodeId) -> usize {
+    state
+        .volume_moves()
+        .filter(|volume_move| volume_move.phase == MovePhase::Standby && volume_move.transfer.target == node)
+        .count()
+}
+
+/// Whether the mount is that of a volume on a device that only its node has.
+fn is_on_local_device(kind: &MountKind) -> bool {
+    matches!(kind, MountKind::Volume { device: Some(device), .. } if !device.is_shared() && device.kind != "tmpfs")
 }
 
 /// The slots that may have data on the node. The key of a slot's record contains its number.
@@ -419,19 +444,26 @@ pub fn is_evacuating(node: &Node) -> bool {
 /// deleted services, which are the node's own again.
 pub fn volumes_to_drain(state: &State, node: NodeId) -> impl Iterator<Item = &VolumeRecord> {
     let of_node = format!(".{}.", Slot::Node(node));
-    let is_abandoned = move |record: &VolumeRecord| {
-        let user = state.service_named(&record.user.namespace, &record.user.name);
-        record.kind == LocalKind::Bind && record.directory.is_none() && user.is_none_or(|service| service.deleting)
-    };
     state
         .volumes_pinned_to(node)
-        .filter(move |record| !record.key.contains(&of_node) && !is_abandoned(record))
+        .filter(move |record| !record.key.contains(&of_node) && !is_abandoned(state, record))
+}
+
+/// Whether the record is that of a host path whose service is gone or being deleted.
+fn is_abandoned(state: &State, record: &VolumeRecord) -> bool {
+    let user = state.service_named(&record.user.namespace, &record.user.name);
+    record.kind == LocalKind::Bind && record.directory.is_none() && user.is_none_or(|service| service.deleting)
 }
 
 /// Whether a drain has yet to move data that can leave the node.
 pub(crate) fn has_leaving_volumes(state: &State, node: NodeId) -> bool {
     let is_outgoing = |volume_move: &VolumeMove| volume_move.transfer.source == node && volume_move.phase.is_running();
-    let can_leave = |record| MoveGroup::of(state, record).is_ok_and(|group| group.choose_target(state).is_ok());
     state.node(node).is_some_and(is_evacuating)
-        && (state.volume_moves().any(is_outgoing) || volumes_to_drain(state, node).any(can_leave))
+        && (state.volume_moves().any(is_outgoing)
+            || volumes_to_drain(state, node).any(|record| can_leave(state, record)))
+}
+
+/// Whether the data can move, and some node would take it.
+fn can_leave(state: &State, record: &VolumeRecord) -> bool {
+    MoveGroup::of(state, record).is_ok_and(|group| group.choose_target(state).is_ok())
 }

@@ -14,7 +14,7 @@ use gantry_scheduler::{VolumeDemand, satisfies_any};
 use gantry_state::{Key, Precondition, State, VolumeClaim};
 
 use crate::names::display_name;
-use crate::storage::{csi_placement, released_volumes, volumes};
+use crate::storage::{copies, csi_placement, released_volumes, volumes};
 
 /// Explains that a claim that all pods of a service name does not exist.
 pub(crate) fn service_gate(state: &State, service: &Service) -> Option<Explanation> {
@@ -186,7 +186,7 @@ fn restore_gate(state: &State, volume: &str) -> Option<Explanation> {
     let record = state.volume(volume)?;
     record.csi.as_ref().filter(|source| source.is_incomplete)?;
     let remedy = Remedy::RestoreVolume {
-        volume: crate::storage::copies::argument(record),
+        volume: copies::argument(record),
         force: false,
     };
     let summary = format!("the restore of volume {volume} has ended while it was replacing the files");
@@ -316,15 +316,11 @@ fn earlier_volume_gate(
     slot: Slot,
     volume: &VolumeClaim,
 ) -> Option<Explanation> {
-    let has_other_node = || {
-        let nodes = volumes::demand(state, pod, slot, None).1.nodes.unwrap_or_default();
-        nodes.iter().any(|id| state.node(*id).is_some_and(Node::is_schedulable))
-    };
     let blocks = |record: &VolumeRecord| match slot {
         Slot::Node(node) => record.node == node,
         Slot::Index(_) => {
             let is_removal_due = record.deleted_at.is_some() && state.is_ready(record.node);
-            released_volumes::is_new(state, volume) && (is_removal_due || !has_other_node())
+            released_volumes::is_new(state, volume) && (is_removal_due || !has_other_node(state, pod, slot))
         }
     };
     let record = released_volumes::records(state, &volume.name)
@@ -344,6 +340,12 @@ fn earlier_volume_gate(
             "the node must be up, and no container may mount that volume",
         ),
     })
+}
+
+/// Whether a schedulable node has what the volumes of the slot require.
+fn has_other_node(state: &State, pod: (&Service, &ServiceSpec), slot: Slot) -> bool {
+    let nodes = volumes::demand(state, pod, slot, None).1.nodes.unwrap_or_default();
+    nodes.iter().any(|id| state.node(*id).is_some_and(Node::is_schedulable))
 }
 
 /// Uses the words of the Kubernetes scheduler.

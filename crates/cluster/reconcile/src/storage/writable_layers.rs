@@ -47,13 +47,18 @@ pub(crate) fn continues(state: &State, service: &Service, earlier: &Replica, rev
 /// Returns whether the node that stops a replica has to keep its writable layers for a successor.
 #[must_use]
 pub fn keeps_writable_layers(state: &State, replica: &Replica) -> bool {
+    replica.desired == Desired::Stop
+        && state
+            .service(replica.service)
+            .is_some_and(|service| will_be_continued(service, replica))
+}
+
+/// Whether the replica stops because its service is stopped, put to sleep or restarted, and has layers that outlast that.
+fn will_be_continued(service: &Service, replica: &Replica) -> bool {
     let reason = &replica.desired_reason;
-    let is_continued = |service: &Service| {
-        let is_restarted = reason.is(StopCause::Replaced) && is_restart(service, replica, service.revision);
-        let is_stopped = reason.is(StopCause::Other) || reason.is(StopCause::Asleep);
-        (is_stopped || is_restarted) && service.spec.lasting_layers().next().is_some()
-    };
-    replica.desired == Desired::Stop && state.service(replica.service).is_some_and(is_continued)
+    let is_restarted = reason.is(StopCause::Replaced) && is_restart(service, replica, service.revision);
+    let is_stopped = reason.is(StopCause::Other) || reason.is(StopCause::Asleep);
+    (is_stopped || is_restarted) && service.spec.lasting_layers().next().is_some()
 }
 
 /// Whether `revision` restarts that of `earlier`, or rolls such a restart back.

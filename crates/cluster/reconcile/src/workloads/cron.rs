@@ -112,17 +112,20 @@ fn quota_blocker(state: &State, service: &Service, cron: &CronSpec) -> Option<Na
     if service.spec.behavior.limits_bind_replicas || quotas.all(|(_, quota)| quota.hard.is_empty()) {
         return None;
     }
-    let blocks = |run: &&Service| {
-        if run.deleting {
-            state.replicas_of(run.id).any(|replica| replica.holds_resources())
-        } else {
-            cron.concurrency == Concurrency::Allow && run.job.ended.is_none()
-        }
-    };
     let mut runs = state
         .services_in(&service.namespace)
         .filter(|run| run.owner == Some(service.id));
-    runs.find(blocks).map(|run| run.name.clone())
+    runs.find(|run| would_overlap(state, cron, run))
+        .map(|run| run.name.clone())
+}
+
+/// Whether the run would still use resources after the next one has started.
+fn would_overlap(state: &State, cron: &CronSpec, run: &Service) -> bool {
+    if run.deleting {
+        state.replicas_of(run.id).any(|replica| replica.holds_resources())
+    } else {
+        cron.concurrency == Concurrency::Allow && run.job.ended.is_none()
+    }
 }
 
 fn start(builder: &mut PlanBuilder<'_>, due: Timestamp) {

@@ -68,17 +68,25 @@ fn transfer_obstacle(namespace: &Name, spec: &ServiceSpec) -> Option<&'static st
 
 /// Returns why a replica cannot change its slot.
 pub(crate) fn slot_obstacle(namespace: &Name, spec: &ServiceSpec) -> Option<&'static str> {
-    let belongs_to_slot = |(kind, name): (LocalKind, String)| match kind {
-        LocalKind::Anonymous => !spec.behavior.temporary_anonymous_volumes(),
-        LocalKind::Bind => spec.is_pinned(),
-        LocalKind::Named | LocalKind::Memory => name.contains(VOLUME_SLOT),
-    };
     if spec.stateful.is_some() {
         Some("its slot must not run twice")
-    } else if spec.has_writable_copies() || spec.local_data(namespace).any(belongs_to_slot) {
+    } else if spec.has_writable_copies()
+        || spec
+            .local_data(namespace)
+            .any(|(kind, name)| belongs_to_slot(spec, kind, &name))
+    {
         Some("its data belongs to its slot")
     } else {
         None
+    }
+}
+
+/// Whether each slot has its own data of this kind and name.
+fn belongs_to_slot(spec: &ServiceSpec, kind: LocalKind, name: &str) -> bool {
+    match kind {
+        LocalKind::Anonymous => !spec.behavior.temporary_anonymous_volumes(),
+        LocalKind::Bind => spec.is_pinned(),
+        LocalKind::Named | LocalKind::Memory => name.contains(VOLUME_SLOT),
     }
 }
 
@@ -94,12 +102,6 @@ pub fn release_replica(
     let name = format!("{}-{id}", truncate(source.name.as_str(), STEM_LENGTH_MAX));
     let name = Name::new(name).expect("a prefix of a name and an id are a name");
     let spec = Arc::new(released_spec(spec, replica.slot));
-    let without_frontend = |network: &ServiceNetwork| ServiceNetwork {
-        vip: None,
-        vip_ipv6: None,
-        names: Vec::new(),
-        ..network.clone()
-    };
     let networks = source.networks.iter();
     let networks = networks.map(|(name, network)| (name.clone(), without_frontend(network)));
     let metadata = RecordMeta {
@@ -130,16 +132,28 @@ pub fn release_replica(
     ]
 }
 
+/// Returns the attachment without the addresses and names under which a service is reached.
+fn without_frontend(network: &ServiceNetwork) -> ServiceNetwork {
+    ServiceNetwork {
+        vip: None,
+        vip_ipv6: None,
+        names: Vec::new(),
+        ..network.clone()
+    }
+}
+
 /// Whether the deletion of its service releases a replica: because that orphans all of them, or the replica has another owner.
 #[must_use]
 pub fn outlives_service(state: &State, service: &Service, replica: &Replica) -> bool {
     let mut owners = replica.metadata().owners.iter();
     let has_owner = service.metadata.selector.is_some() && owners.any(|owner| state.has_uid(owner.uid));
-    let can_leave = || {
-        let revision = state.revision_without_changes(replica);
-        revision.is_some_and(|revision| replica_release_obstacle(service, &revision.spec).is_none())
-    };
-    (service.metadata.orphans_replicas || has_owner) && replica.is_active() && can_leave()
+    (service.metadata.orphans_replicas || has_owner) && replica.is_active() && can_leave(state, service, replica)
+}
+
+/// Whether the replica's revision is stored, and nothing in it ties the replica to its slot.
+fn can_leave(state: &State, service: &Service, replica: &Replica) -> bool {
+    let revision = state.revision_without_changes(replica);
+    revision.is_some_and(|revision| replica_release_obstacle(service, &revision.spec).is_none())
 }
 
 /// Releases the next replicas that outlive the deleted service. Returns whether there are any.
@@ -156,17 +170,19 @@ pub(crate) fn release_unselected(builder: &mut PlanBuilder<'_>) -> bool {
     if !service.metadata.has_new_selector {
         return false;
     }
-    let must_leave = |replica: &Replica| {
-        let revision = state.revision_without_changes(replica);
-        revision.filter(|_| replica.is_active()).is_some_and(|revision| {
-            !selects_replica(service, &revision.spec, &state.replica_labels(replica))
-                && replica_release_obstacle(service, &revision.spec).is_none()
-        })
-    };
     builder.require_unchanged_service();
-    let releases = release_next(builder, &must_leave);
+    let releases = release_next(builder, &|replica| must_leave(state, service, replica));
     builder.edit_service().metadata.has_new_selector = releases;
     releases
+}
+
+/// Whether the replica is active, does not match the selector of its service, and can leave it.
+fn must_leave(state: &State, service: &Service, replica: &Replica) -> bool {
+    let revision = state.revision_without_changes(replica);
+    revision.filter(|_| replica.is_active()).is_some_and(|revision| {
+        !selects_replica(service, &revision.spec, &state.replica_labels(replica))
+            && replica_release_obstacle(service, &revision.spec).is_none()
+    })
 }
 
 /// Releases as many of the replicas that must leave as one plan may. Returns whether there are any.
@@ -281,15 +297,18 @@ fn accepts(state: &State, workload: &Service, replica: &Replica) -> bool {
 fn may_enter(state: &State, workload: &Service, spec: &ServiceSpec, replica: &Replica) -> bool {
     let slot = own_slot(state, workload, replica);
     if workload.spec.template.identity.has_stable_names() || is_indexed(&workload.spec) {
-        let is_free = |slot: Slot| {
-            !state
-                .replicas_of(workload.id)
-                .any(|other| other.slot == slot && fills_slot(other))
-        };
-        return slot.is_some_and(is_free) && transfer_obstacle(&workload.namespace, spec).is_none();
+        return slot.is_some_and(|slot| is_free(state, workload, slot))
+            && transfer_obstacle(&workload.namespace, spec).is_none();
     }
     let has_slot = workload.spec.mode.slots().is_some() || slot.is_some();
     has_slot && !is_indexed(spec) && replica_release_obstacle(workload, spec).is_none()
+}
+
+/// Whether no replica of the workload fills the slot.
+fn is_free(state: &State, workload: &Service, slot: Slot) -> bool {
+    !state
+        .replicas_of(workload.id)
+        .any(|other| other.slot == slot && fills_slot(other))
 }
 
 /// Returns the slot of a workload that belongs to the name, index or node of a replica. It has none if any slot will do.
@@ -298,20 +317,22 @@ fn own_slot(state: &State, workload: &Service, replica: &Replica) -> Option<Slot
         let of_node = Some(replica.slot).filter(|slot| slot.index().is_none());
         return of_node.or(replica.node.map(Slot::Node));
     }
-    let numbered = |digits: &str| {
-        let index = digits.parse::<u32>().ok().filter(|index| index.to_string() == digits)?;
-        Some(Slot::Index(index.checked_add(1)?))
-    };
     let spec = &state.revision_without_changes(replica)?.spec;
     let naming = spec.template.identity.naming.as_ref()?;
     match (workload.spec.template.identity.naming.as_ref()?, naming) {
         (PodNaming::Ordinal { prefix }, PodNaming::Fixed(name)) => {
-            numbered(name.strip_prefix(prefix.as_str())?.strip_prefix('-')?)
+            slot_of_index(name.strip_prefix(prefix.as_str())?.strip_prefix('-')?)
         }
         (PodNaming::Indexed { .. }, PodNaming::Indexed { .. }) => Some(replica.slot),
-        (PodNaming::Indexed { .. }, _) => numbered(state.replica_labels(replica).get(LABEL_COMPLETION_INDEX)?),
+        (PodNaming::Indexed { .. }, _) => slot_of_index(state.replica_labels(replica).get(LABEL_COMPLETION_INDEX)?),
         (PodNaming::Ordinal { .. } | PodNaming::Generated { .. } | PodNaming::Fixed(_), _) => None,
     }
+}
+
+/// Returns the slot of a pod's ordinal or completion index, which counts from 0 and has no leading zeros.
+fn slot_of_index(digits: &str) -> Option<Slot> {
+    let index = digits.parse::<u32>().ok().filter(|index| index.to_string() == digits)?;
+    Some(Slot::Index(index.checked_add(1)?))
 }
 
 fn fills_slot(replica: &Replica) -> bool {

@@ -10,8 +10,9 @@ use gantry_state::{Key, Op, State};
 
 use crate::admission::specs::services::update_service;
 use crate::admission::specs::update_cause::UpdateCause;
-use crate::admission::specs::{validate, workload};
+use crate::admission::specs::{followed, validate, workload};
 use crate::admission::storage::volumes;
+use crate::admission::versions::data;
 use crate::admission::{Decision, TransactionBuilder};
 
 /// Changes to a service. Empty fields are left unchanged.
@@ -105,7 +106,7 @@ pub fn edit_service(state: &State, env: &dyn Env, service: &Service, edit: &Serv
     let mut spec = ServiceSpec::clone(&service.spec);
     if let Some(image) = &edit.image {
         set_image(&mut spec, image);
-        crate::admission::specs::followed::set_applied_image(&mut spec, None);
+        followed::set_applied_image(&mut spec, None);
         if edit.is_cluster_image {
             spec.image_pull.forbid_pull(image);
         }
@@ -225,7 +226,7 @@ pub fn rollback(state: &State, env: &dyn Env, service: &Service, to: u32) -> Res
     let message = format!("revision {} back to {}", service.revision, record.number);
     builder.record(service.reference(), EventKind::RollbackStarted, message);
     builder.ops.push(Op::put(rolled));
-    crate::admission::versions::data::check_mounts(&builder)?;
+    data::check_mounts(&builder)?;
     volumes::check_conflicts(&builder)?;
     let mut decision = builder.finish();
     if let Some(warning) = gantry_reconcile::rollback_warning(state, service, record.number) {

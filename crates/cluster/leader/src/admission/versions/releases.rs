@@ -16,7 +16,7 @@ use gantry_model::{ChangeDetail, DurationMs, Name, Timestamp};
 use gantry_state::{Key, Op, Precondition, State, Transaction};
 
 use super::data;
-use crate::admission::specs::diff;
+use crate::admission::specs::{diff, images};
 use crate::admission::{Action, Change, Decision, TransactionBuilder, unchanged};
 
 /// How long after a release the failure of one of its services counts against it. It exceeds the default progress deadline.
@@ -326,7 +326,7 @@ pub(crate) fn pin_pulled(builder: &mut TransactionBuilder<'_>, service: &Service
         let mut settings = std::mem::take(&mut spec.image_pull).into_inner();
         settings.pending = false;
         spec.image_pull = settings.into();
-        crate::admission::specs::images::note_volumes(state, &mut spec);
+        images::note_volumes(state, &mut spec);
         let mut written = release.outline();
         written.services.insert(service.name.clone(), Some(Arc::new(spec)));
         builder.require_unchanged(key(release));

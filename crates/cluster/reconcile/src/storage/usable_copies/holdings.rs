@@ -36,20 +36,22 @@ pub fn is_node_directory(kind: LocalKind, name: &str) -> bool {
 /// Describes the data that prevents the removal of a node: originals, last copies, and copies with writes of their own.
 #[must_use]
 pub fn describe_data_holding(state: &State, node: &Node) -> Vec<String> {
-    let describe = |record: &VolumeRecord| {
-        if record.kind == LocalKind::Bind && state.users_of(record).is_empty() {
-            format!("{} that this deleted workload has left", record.describe())
-        } else {
-            record.describe()
-        }
-    };
     let records = state.volumes_holding(node);
     records
         .filter(|record| !is_node_directory(record.kind, &record.name))
-        .map(describe)
+        .map(|record| describe_original(state, record))
         .chain(describe_last_copies(state, node))
         .chain(describe_unique_copies(state, node))
         .collect()
+}
+
+/// Describes a volume, with a remark on a host path that no service uses any longer.
+fn describe_original(state: &State, record: &VolumeRecord) -> String {
+    if record.kind == LocalKind::Bind && state.users_of(record).is_empty() {
+        format!("{} that this deleted workload has left", record.describe())
+    } else {
+        record.describe()
+    }
 }
 
 /// Describes any data on a node, as a clause. It includes all that [`describe_data_holding`] returns, and also caches, spare and deleted
@@ -94,16 +96,17 @@ fn describe_unique_copies(state: &State, node: &Node) -> Vec<String> {
             located.copy.kind, located.name, located.copy.user
         )
     }));
-    let is_duplicate = |located: &Located<'_>| {
-        let is_unrelated = |record: &VolumeRecord| {
-            let known = record.lineages.get(located.name);
-            record.pinned && record.node != node.id && known.is_some_and(|known| !known.includes(&located.copy.lineage))
-        };
-        located.copy.kind == CopyKind::Current
-            && !located.is_unverified()
-            && state.record_of(located.name).is_some_and(is_unrelated)
-    };
-    let duplicates = Located::on(node).filter(is_duplicate);
+    let duplicates = Located::on(node).filter(|located| is_duplicate(state, node, located));
     volumes.extend(duplicates.map(|located| format!("a duplicate of volume {} with data of its own", located.name)));
     volumes
+}
+
+/// Whether the copy on the node has the name of a volume on another node, which does not have its writes.
+fn is_duplicate(state: &State, node: &Node, located: &Located<'_>) -> bool {
+    located.copy.kind == CopyKind::Current
+        && !located.is_unverified()
+        && state.record_of(located.name).is_some_and(|record| {
+            let known = record.lineages.get(located.name);
+            record.pinned && record.node != node.id && known.is_some_and(|known| !known.includes(&located.copy.lineage))
+        })
 }

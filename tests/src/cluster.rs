@@ -1,9 +1,10 @@
 //! Servers and agents on the hosts of a lab.
 
-use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use serde_json::Value;
 use tempfile::TempDir;
@@ -24,7 +25,7 @@ pub struct ClusterSpec {
     pub lease_s: u32,
 }
 
-/// A running cluster.
+/// A running cluster. Several threads may use it at once.
 #[derive(Debug)]
 pub struct Cluster {
     /// Its hosts.
@@ -33,12 +34,12 @@ pub struct Cluster {
     pub shape: ClusterSpec,
     dir: TempDir,
     /// The binary that commands and new servers and agents run.
-    binary: RefCell<String>,
-    processes: RefCell<BTreeMap<String, Process>>,
+    binary: Mutex<String>,
+    processes: Mutex<BTreeMap<String, Process>>,
     /// The additional options with which the agent of each host was last started.
-    agent_options: RefCell<BTreeMap<String, Vec<String>>>,
-    tokens: RefCell<BTreeMap<&'static str, String>>,
-    commands_use_host_clock: Cell<bool>,
+    agent_options: Mutex<BTreeMap<String, Vec<String>>>,
+    tokens: Mutex<BTreeMap<&'static str, String>>,
+    commands_use_host_clock: AtomicBool,
 }
 
 /// Returns the path of the binary under test.
@@ -89,7 +90,11 @@ impl Cluster {
 
     /// Selects the binary for later commands, servers and agents.
     pub fn use_binary(&self, binary: &str) {
-        self.binary.replace(binary.to_string());
+        *lock(&self.binary) = binary.to_string();
+    }
+
+    fn program(&self) -> String {
+        lock(&self.binary).clone()
     }
 
     /// Starts a cluster on an existing lab, with extra options for `cluster init` and the path of the binary on its hosts.
@@ -113,14 +118,14 @@ impl Cluster {
 
     fn new(lab: Lab, shape: ClusterSpec, binary: String) -> Self {
         Self {
-            binary: RefCell::new(binary),
+            binary: Mutex::new(binary),
             lab,
             shape,
             dir: TempDir::new().expect("temporary directory"),
-            processes: RefCell::default(),
-            agent_options: RefCell::default(),
-            tokens: RefCell::default(),
-            commands_use_host_clock: Cell::new(false),
+            processes: Mutex::default(),
+            agent_options: Mutex::default(),
+            tokens: Mutex::default(),
+            commands_use_host_clock: AtomicBool::new(false),
         }
     }
 
@@ -179,26 +184,31 @@ impl Cluster {
                 .as_str()
                 .expect("cluster init prints its tokens")
                 .to_string();
-            self.tokens.borrow_mut().insert(role, token);
+            lock(&self.tokens).insert(role, token);
         }
         let servers: Vec<String> = self
             .servers()
             .iter()
             .map(|host| format!("{}:7600", Lab::address(host)))
             .collect();
-        self.tokens.borrow_mut().insert("servers", servers.join(","));
+        lock(&self.tokens).insert("servers", servers.join(","));
     }
 
     /// Returns the join token for a role.
     #[must_use]
     pub fn token(&self, role: &'static str) -> String {
-        self.tokens.borrow()[role].clone()
+        lock(&self.tokens)[role].clone()
     }
 
     /// Creates a new join token for a role, which later servers or agents use.
     pub fn renew_token(&self, role: &'static str) {
         let token = self.gantry(&["cluster", "token", "create", role]).ok();
-        self.tokens.borrow_mut().insert(role, token.trim().to_string());
+        self.use_token(role, &token);
+    }
+
+    /// Selects the join token for later servers or agents.
+    pub fn use_token(&self, role: &'static str, token: &str) {
+        lock(&self.tokens).insert(role, token.trim().to_string());
     }
 
     /// Saves a token in a new file that every host can read, and returns its path for `--token-file`.
@@ -222,7 +232,7 @@ impl Cluster {
     pub fn start_server_with(&self, host: &str, variables: &[&str]) {
         let address = format!("{}:7600", Lab::address(host));
         let token = self.token_file(&self.token("server"));
-        let binary = self.binary.borrow();
+        let binary = self.program();
         let mut command = [&["env"], variables].concat();
         command.extend([
             binary.as_str(),
@@ -236,12 +246,12 @@ impl Cluster {
             command.extend(["--join", "10.77.0.1:7600", "--token-file", &token]);
         }
         let process = self.lab.spawn(host, "server.log", &command);
-        self.processes.borrow_mut().insert(format!("server {host}"), process);
+        lock(&self.processes).insert(format!("server {host}"), process);
     }
 
     /// Starts or restarts the agent on a host.
     pub fn start_agent(&self, host: &str) {
-        self.start_agent_from(host, &self.binary.borrow());
+        self.start_agent_from(host, &self.program());
     }
 
     /// Starts the agent on a host from a different binary.
@@ -251,7 +261,7 @@ impl Cluster {
 
     /// Starts or restarts the agent on a host with additional options.
     pub fn start_agent_with(&self, host: &str, options: &[&str]) {
-        self.spawn_agent(host, &[self.binary.borrow().as_str()], options);
+        self.spawn_agent(host, &[&self.program()], options);
     }
 
     /// Starts or restarts the agent on a host, so that it takes SIGTERM for a shutdown of its machine. A stub stands in for `systemctl`.
@@ -260,7 +270,7 @@ impl Cluster {
         let _ = self.lab.exec(host, &["chmod", "+x", &stub]).ok();
         let search_path = std::env::var("PATH").unwrap_or_default();
         let path = format!("PATH={}:{search_path}", stub.trim_end_matches("/systemctl"));
-        let binary = self.binary.borrow();
+        let binary = self.program();
         self.spawn_agent(host, &["env", "NOTIFY_SOCKET=@none", &path, binary.as_str()], &[]);
     }
 
@@ -286,9 +296,9 @@ impl Cluster {
         let process = self
             .lab
             .spawn(host, "agent.log", &[program, &command[..], options].concat());
-        self.processes.borrow_mut().insert(format!("agent {host}"), process);
+        lock(&self.processes).insert(format!("agent {host}"), process);
         let options = options.iter().map(ToString::to_string).collect();
-        self.agent_options.borrow_mut().insert(host.to_string(), options);
+        lock(&self.agent_options).insert(host.to_string(), options);
     }
 
     /// Boots a host after [`Lab::cut_power`], and starts the daemons that it has run, an agent with its last options.
@@ -303,7 +313,7 @@ impl Cluster {
             self.lab.set_clock_offset(host, 0);
         }
         for role in ["server", "agent"] {
-            if let Some(process) = self.processes.borrow().get(&format!("{role} {host}")) {
+            if let Some(process) = lock(&self.processes).get(&format!("{role} {host}")) {
                 process.kill();
             }
         }
@@ -312,15 +322,15 @@ impl Cluster {
 
     /// Gives later `gantry` commands the wall clock of their host too, instead of the real one.
     pub fn fake_clock_of_commands(&self) {
-        self.commands_use_host_clock.set(true);
+        self.commands_use_host_clock.store(true, Ordering::Relaxed);
     }
 
     fn start_daemons(&self, host: &str) {
-        let has_server = self.processes.borrow().contains_key(&format!("server {host}"));
+        let has_server = lock(&self.processes).contains_key(&format!("server {host}"));
         if has_server {
             self.start_server(host);
         }
-        let agent_options = self.agent_options.borrow().get(host).cloned();
+        let agent_options = lock(&self.agent_options).get(host).cloned();
         if let Some(options) = agent_options {
             let options: Vec<&str> = options.iter().map(String::as_str).collect();
             self.start_agent_with(host, &options);
@@ -333,7 +343,7 @@ impl Cluster {
     /// Panics if it was never started.
     #[must_use]
     pub fn process(&self, what: &str, host: &str) -> Process {
-        self.processes.borrow()[&format!("{what} {host}")]
+        lock(&self.processes)[&format!("{what} {host}")]
     }
 
     /// Runs `gantry` on the first host.
@@ -361,7 +371,7 @@ impl Cluster {
         let clock = self
             .lab
             .clock_wrapper(host)
-            .filter(|_| self.commands_use_host_clock.get());
+            .filter(|_| self.commands_use_host_clock.load(Ordering::Relaxed));
         command
             .args([
                 "timeout",
@@ -375,7 +385,7 @@ impl Cluster {
                 &context,
             ])
             .args(clock)
-            .arg(&*self.binary.borrow())
+            .arg(self.program())
             .args(arguments);
         command
     }
@@ -530,6 +540,11 @@ impl Cluster {
             .expect("the replica is on a known node")
             .to_string()
     }
+}
+
+/// Ignores poisoning, so that a failed test can still print the cluster's state.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn is_terminal(replica: &Value) -> bool {

@@ -1,69 +1,64 @@
-//! The soak test of `docs/design/soak-test.md`: PostgreSQL and a web service run while faults come at random.
+//! The soak test of `docs/design/soak-test.md`: PostgreSQL and a web service run while actions and faults overlap at random.
 //!
-//! `GANTRY_SOAK_SECONDS` sets the duration, of which each file system gets half, and `GANTRY_SOAK_SEED` the sequence of faults.
+//! `GANTRY_SOAK_ROUNDS` sets the number of rounds, of which each file system gets half, and `GANTRY_SOAK_SEED` their steps.
+//! `GANTRY_SOAK_REPLAY` runs the rounds in its text instead.
 
-mod faults;
+mod hosts;
 mod images;
 mod processes;
+mod promises;
+mod report;
+mod rest;
+mod round;
+mod steps;
 mod usage;
 mod workload;
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use gantry_env::{Env, System};
+use gantry_model::Timestamp;
 use gantry_tests::{
-    Cluster, ClusterSpec, FileSystem, Lab, Load, Random, ReleaseKey, Stopwatch, binary, machine_ms,
-    postgres_installation, setting,
+    Cluster, ClusterSpec, FileSystem, Load, LoadStats, Random, Stopwatch, machine_ms, postgres_installation, setting,
+    within,
 };
 
-use faults::Fault;
-use processes::InstanceWatch;
+use processes::{InstanceWatch, Sightings};
+use report::Report;
+use rest::Layout;
+use round::{Kind, Round};
+use steps::FailedCommand;
 use usage::Usage;
-use workload::Workload;
+use workload::{INSERT_TIMEOUT, Workload};
 
+/// The default lease of 5 s is too short for the start of an unoptimized agent on a busy machine.
 const SHAPE: ClusterSpec = ClusterSpec {
     servers: 3,
     agents: 3,
-    lease_s: 10,
+    lease_s: 8,
 };
-/// The host of the clients, which no fault affects.
-const CLIENT: &str = "h7";
-/// Every host has its own binary, which an upgrade replaces.
-const BINARY: &str = "/srv/gantry";
-/// Runs the binary with the key that has signed it.
-const LAUNCHER: &str = "/srv/launch";
-/// A server and an agent that are not restarted in the second phase, so that a leak accumulates.
+const ROUNDS_DEFAULT: u64 = 200;
+/// A server and an agent that are not restarted in the last third of the rounds, so that a leak accumulates.
 const MEASURED: [(&str, &str); 2] = [("server", "h3"), ("agent", "h6")];
-/// The second phase has at least this many faults, however short the test is.
+/// With fewer samples, a trend cannot be told from noise.
 const SAMPLES_MIN: usize = 6;
-
-/// The effect of all faults of one kind.
-#[derive(Default)]
-struct Impact {
-    count: u32,
-    requests: u64,
-    failed: u64,
-    recovery_ms_max: u128,
-}
-
-struct Soak<'a> {
-    cluster: &'a Cluster,
-    workload: Workload<'a>,
-    random: Random,
-    instances: InstanceWatch,
-    impacts: BTreeMap<Fault, Impact>,
-    violations: Vec<String>,
-}
+/// How long the cluster may take to come to rest. It covers a promotion that waits 30 s for the source, fails, and is repeated.
+const REST_TIMEOUT: Duration = Duration::from_secs(180);
+/// A check for rest runs several commands, which would otherwise take the CPU from the recovery.
+const REST_POLL_PAUSE: Duration = Duration::from_millis(400);
+/// How the event of a promotion admits a loss.
+const LOSS_EVENT: &str = "any later writes are lost";
 
 #[test]
-#[ignore = "long: runs for 15 minutes"]
-fn random_faults_on_ext4_lose_no_row_duplicate_no_instance_and_leak_nothing() {
+#[ignore = "long: runs 100 rounds"]
+fn overlapping_faults_on_ext4_lose_no_row_duplicate_no_instance_and_leak_nothing() {
     run(FileSystem::Ext4);
 }
 
 #[test]
-#[ignore = "long: runs for 15 minutes"]
-fn random_faults_on_xfs_lose_no_row_duplicate_no_instance_and_leak_nothing() {
+#[ignore = "long: runs 100 rounds"]
+fn overlapping_faults_on_xfs_lose_no_row_duplicate_no_instance_and_leak_nothing() {
     run(FileSystem::Xfs);
 }
 
@@ -72,60 +67,20 @@ fn run(file_system: FileSystem) {
         eprintln!("SKIP: PostgreSQL is not installed");
         return;
     };
-    let seconds = setting("GANTRY_SOAK_SECONDS").unwrap_or(30 * 60);
-    let duration = Duration::from_secs(seconds) / FileSystem::ALL.len() as u32;
-    let seed = setting("GANTRY_SOAK_SEED").unwrap_or_else(machine_ms);
-    println!(
-        "FIGURE soak: {}, GANTRY_SOAK_SEED={seed} GANTRY_SOAK_SECONDS={seconds}",
-        file_system.name()
-    );
-    let cluster = start(file_system);
+    let replay = std::env::var("GANTRY_SOAK_REPLAY").ok().map(|text| parse_rounds(&text));
+    let cluster = hosts::start(file_system);
     let _diagnosis = Diagnosis(&cluster);
-    let mut soak = Soak {
-        cluster: &cluster,
-        instances: InstanceWatch::start(cluster.lab.name()),
-        workload: Workload::start(&cluster, &postgres),
-        random: Random(seed),
-        impacts: BTreeMap::new(),
-        violations: Vec::new(),
-    };
-    let watch = Stopwatch::start();
-    while soak.impacts.is_empty() || watch.elapsed() < duration / 3 {
-        for fault in soak.random.shuffled(&Fault::ALL) {
-            soak.inject(fault, &[]);
-        }
+    let mut soak = Soak::new(&cluster, Workload::start(&cluster, &postgres));
+    match replay {
+        Some(rounds) => rounds.iter().for_each(|round| soak.play(round)),
+        None => soak.play_random_rounds(file_system),
     }
-    let partial: Vec<Fault> = Fault::ALL.into_iter().filter(|fault| !fault.restarts_all()).collect();
-    let mut samples = Vec::new();
-    while samples.len() < SAMPLES_MIN || watch.elapsed() < duration {
-        let fault = soak.random.pick(&partial);
-        soak.inject(fault, &MEASURED.map(|(_, host)| host));
-        let sample = Usage::measure(&cluster);
-        println!("  {sample:?}");
-        samples.push(sample);
-    }
-    soak.violations.extend(usage::report(&samples));
-    soak.finish(watch.elapsed());
+    soak.finish();
 }
 
-fn start(file_system: FileSystem) -> Cluster {
-    let lab = Lab::up_with_disks(SHAPE.servers + SHAPE.agents + 1, file_system);
-    let key = ReleaseKey::generate(&lab.dir("h1"), "release");
-    let public_key = std::fs::read_to_string(&key.public).expect("the key is readable");
-    for index in 1..=SHAPE.servers + SHAPE.agents {
-        let host = format!("h{index}");
-        lab.set_clock_offset(&host, 0);
-        let _ = lab.exec(&host, &["cp", &binary(), BINARY]).ok();
-        let keys = lab.write(&host, "release.pub", &public_key);
-        let script = format!("#!/bin/sh\nGANTRY_RELEASE_KEYS={keys} exec {BINARY} \"$@\"\n");
-        let _ = lab
-            .exec(&host, &["chmod", "+x", &lab.write(&host, "launch", &script)])
-            .ok();
-    }
-    key.sign(&lab.srv("h1", "gantry"), ReleaseKey::RELEASE);
-    // With fewer copies, a fault could move the database's image to the measured node at any time, which would look like a leak.
-    let copies = SHAPE.agents.to_string();
-    Cluster::launch(lab, SHAPE, &["--image-copies", &copies], LAUNCHER.to_string())
+fn parse_rounds(text: &str) -> Vec<Round> {
+    let rounds: Result<_, String> = text.split_whitespace().map(str::parse).collect();
+    rounds.unwrap_or_else(|error| panic!("invalid GANTRY_SOAK_REPLAY: {error}"))
 }
 
 /// Prints the cluster's own view if the test fails, since a run is expensive to repeat.
@@ -139,58 +94,190 @@ impl Drop for Diagnosis<'_> {
     }
 }
 
-impl Soak<'_> {
-    /// Injects a fault under load, waits until everything has recovered, and checks the rows.
-    fn inject(&mut self, fault: Fault, spared: &[&str]) {
+struct Soak<'a> {
+    cluster: &'a Cluster,
+    workload: Workload<'a>,
+    /// As of the end of the last round.
+    layout: Layout,
+    /// The rows that earlier rounds have lost.
+    lost_rows: BTreeSet<Timestamp>,
+    report: Report,
+}
+
+impl<'a> Soak<'a> {
+    fn new(cluster: &'a Cluster, workload: Workload<'a>) -> Self {
+        let deployed_at = System.now();
+        // A promotion of an earlier copy would lose the table itself.
+        let layout = within(REST_TIMEOUT, "the standby copy has the table", || {
+            let layout = check_rest(cluster, &workload, deployed_at)?;
+            match layout.copied_at > deployed_at {
+                true => Ok(layout),
+                false => Err("it is older".to_string()),
+            }
+        });
+        Self {
+            cluster,
+            layout,
+            workload,
+            lost_rows: BTreeSet::new(),
+            report: Report::start(),
+        }
+    }
+
+    fn play_random_rounds(&mut self, file_system: FileSystem) {
+        let total = setting("GANTRY_SOAK_ROUNDS").unwrap_or(ROUNDS_DEFAULT);
+        let count = (total as usize).div_ceil(FileSystem::ALL.len());
+        let seed = setting("GANTRY_SOAK_SEED").unwrap_or_else(machine_ms);
+        println!(
+            "FIGURE soak: {}, GANTRY_SOAK_SEED={seed} GANTRY_SOAK_ROUNDS={total}",
+            file_system.name()
+        );
+        // Each file system gets other rounds.
+        let mut random = Random(seed.wrapping_mul(FileSystem::ALL.len() as u64) ^ file_system as u64);
+        let mut samples = Vec::new();
+        let mut due = Vec::new();
+        while self.report.rounds() < count {
+            if due.is_empty() {
+                due = random.shuffled(&Kind::ALL);
+            }
+            let drawn = Round::draw(due.pop().expect("it was refilled"), &mut random);
+            // Playing what the text says proves that the text is enough for a replay.
+            let round: Round = drawn.to_string().parse().expect("a round can be read from its text");
+            if self.report.rounds() < count - count / 3 {
+                self.play(&round);
+            } else if !self.restarts_measured_daemon(&round) {
+                self.play(&round);
+                samples.push(Usage::measure(self.cluster));
+            }
+        }
+        if samples.len() >= SAMPLES_MIN {
+            usage::report(&samples)
+                .iter()
+                .for_each(|growth| self.report.violate(growth));
+        }
+    }
+
+    fn restarts_measured_daemon(&self, round: &Round) -> bool {
+        let mut restarts = round.steps.iter().filter(|step| step.kind.restarts_daemons());
+        restarts.any(|step| MEASURED.iter().any(|(_, host)| self.layout.is_affected(step, host)))
+    }
+
+    /// Runs a round under load, waits until the cluster is at rest, and checks what was promised.
+    fn play(&mut self, round: &Round) {
+        self.report.begin(round, &self.layout);
+        let began_at = System.now();
+        let database_start = self.workload.database_start();
+        let instances = InstanceWatch::start(&self.cluster.lab);
         let loads = self.workload.load_web();
-        let whole = Stopwatch::start();
-        let (description, error) = fault.inject(self.cluster, &mut self.workload, &mut self.random, spared);
-        let mut violations = Vec::from_iter(error);
+
+        let failed_commands = steps::run(self.cluster, &self.workload, &self.layout, round);
+        self.check_commands(round, &failed_commands);
         let recovery = Stopwatch::start();
-        self.workload.until_healthy();
-        let impact = self.impacts.entry(fault).or_default();
-        impact.count += 1;
-        impact.recovery_ms_max = impact.recovery_ms_max.max(recovery.ms());
-        let mut failed = 0;
-        for stats in loads.into_iter().map(Load::stop) {
-            impact.requests += stats.requests;
-            failed += stats.failed;
-            if stats.failed > 0 && fault.drops_no_request() {
-                violations.push(format!(
+        let layout = self.until_at_rest(round);
+        let recovery = recovery.elapsed();
+
+        let requests: Vec<LoadStats> = loads.into_iter().map(Load::stop).collect();
+        let sightings = instances.stop();
+        self.check_requests(round, &requests);
+        self.check_rows(round, &sightings, began_at);
+        for overlap in &sightings.overlaps {
+            self.report.violate(overlap);
+        }
+        if promises::keeps_database_running(round) && self.workload.database_start() != database_start {
+            self.report.violate("the database was restarted");
+        }
+        if self.report.has_round_failed() {
+            println!("{}", self.events_since(began_at));
+        }
+        self.report.end(recovery, &requests, sightings.scans);
+        self.layout = layout;
+    }
+
+    fn until_at_rest(&mut self, round: &Round) -> Layout {
+        let ended_at = System.now();
+        within(REST_TIMEOUT, &format!("the cluster is at rest after {round}"), || {
+            self.restart_exited_daemons(round);
+            check_rest(self.cluster, &self.workload, ended_at)
+        })
+    }
+
+    /// Does what systemd would. Only a server that cannot write its log has a reason to exit.
+    fn restart_exited_daemons(&mut self, round: &Round) {
+        for host in hosts::members(self.cluster) {
+            if hosts::daemon(self.cluster, &host).is_alive() {
+                continue;
+            }
+            let mut full_disks = round.steps.iter().filter(|step| step.kind == Kind::FullDisk);
+            if !full_disks.any(|step| step.disturbs_server() && self.layout.is_affected(step, &host)) {
+                self.report.violate(&format!("the daemon of {host} has exited"));
+            }
+            hosts::start_daemon(self.cluster, &host);
+        }
+    }
+
+    fn check_commands(&mut self, round: &Round, failed: &[FailedCommand]) {
+        for command in failed {
+            self.report.count_failed_command(command.step.kind);
+            match promises::completes_commands(round) {
+                true => self.report.violate(&command.output),
+                false => println!("  {}", command.output),
+            }
+        }
+    }
+
+    fn check_requests(&mut self, round: &Round, requests: &[LoadStats]) {
+        for stats in requests {
+            if stats.failed > 0 && promises::serves_every_request(round, &self.layout, &stats.name) {
+                self.report.violate(&format!(
                     "{} requests through {} failed: {:?}",
                     stats.failed, stats.name, stats.failures
                 ));
             }
         }
-        impact.failed += failed;
-        let (rows, lost) = self.workload.check_rows();
-        // Printed at once, because a later timeout ends the test without a report.
-        println!("  done after {} ms; {failed} requests failed; {rows} rows", whole.ms());
-        for violation in violations {
-            println!("  violation: {violation}");
-            self.violations.push(format!("{description}: {violation}"));
-        }
-        assert!(lost.is_empty(), "{description}: acknowledged rows are lost: {lost:?}");
     }
 
-    fn finish(mut self, elapsed: Duration) {
-        for (fault, impact) in &self.impacts {
-            println!(
-                "FIGURE soak: {fault:?}: {} times, {} of {} requests failed, slowest recovery {} ms",
-                impact.count, impact.failed, impact.requests, impact.recovery_ms_max
-            );
+    /// Rows may be lost only if the database's node has failed, they are newer than the standby copy, and an event admits it.
+    fn check_rows(&mut self, round: &Round, sightings: &Sightings, began_at: Timestamp) {
+        let all_lost = self.workload.lost_rows();
+        let lost: Vec<Timestamp> = all_lost.difference(&self.lost_rows).copied().collect();
+        self.lost_rows = all_lost;
+        let Some(oldest) = lost.first() else { return };
+        let loss = format!("{} acknowledged rows are lost, from {oldest:?}", lost.len());
+        let mut hosts = sightings.database_hosts.iter();
+        if !hosts.any(|host| promises::may_lose_rows_of(round, &self.layout, host)) {
+            self.report
+                .violate(&format!("{loss}, although their node has not failed"));
+        } else if oldest.after(INSERT_TIMEOUT) < self.layout.copied_at {
+            self.report
+                .violate(&format!("{loss}, although the standby copy had it"));
+        } else if !self.events_since(began_at).contains(LOSS_EVENT) {
+            self.report.violate(&format!("{loss}, and no event says so"));
+        } else {
+            println!("  {loss}, by a promotion after a failure");
         }
-        let (acknowledged, lost) = self.workload.check_rows();
-        let (scans, overlaps) = self.instances.stop();
-        println!(
-            "FIGURE soak: {} s, {} of {acknowledged} acknowledged rows lost, two instances in {} of {scans} scans",
-            elapsed.as_secs(),
-            lost.len(),
-            overlaps.len()
-        );
-        self.violations
-            .extend(lost.iter().map(|row| format!("row {row} is lost")));
-        self.violations.extend(overlaps.into_iter().take(10));
-        assert!(self.violations.is_empty(), "{}", self.violations.join("\n"));
     }
+
+    fn events_since(&self, time: Timestamp) -> String {
+        let output = hosts::operate(self.cluster, &format!("events --since {}", time.0 / 1000));
+        output.unwrap_or_else(|error| error)
+    }
+
+    fn finish(mut self) {
+        if let Err(findings) = hosts::operate(self.cluster, "doctor") {
+            self.report.violate(&findings);
+        }
+        self.report
+            .finish(self.workload.acknowledged_count(), self.lost_rows.len());
+    }
+}
+
+/// Returns the layout if the cluster is at rest, and its services have worked through every node since `time`.
+fn check_rest(cluster: &Cluster, workload: &Workload<'_>, time: Timestamp) -> Result<Layout, String> {
+    std::thread::sleep(REST_POLL_PAUSE);
+    // A node that stays drained could keep the database from starting.
+    rest::activate_nodes(cluster)?;
+    workload.check_writes_since(time)?;
+    let layout = rest::check(cluster)?;
+    workload.check_web()?;
+    Ok(layout)
 }

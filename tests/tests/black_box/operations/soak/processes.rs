@@ -1,6 +1,6 @@
 //! Finds a lab's processes in this machine's `/proc`, independently of what Gantry reports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use gantry_tests::{Lab, Process};
 
+const DATABASE: &str = "postgres";
 /// The programs of the exclusive services.
-const EXCLUSIVE: [&str; 2] = ["postgres", "tail"];
+const EXCLUSIVE: [&str; 2] = [DATABASE, "tail"];
 /// A scan reads a file of every process, so a shorter interval takes noticeable CPU time from the cluster.
 const SCAN_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -42,58 +43,89 @@ pub fn of_host(lab: &Lab, host: &str) -> Vec<Process> {
         .collect()
 }
 
-/// Continuously looks for two containers of an exclusive service, until it is dropped.
+/// Sends SIGKILL to all processes of the database.
+pub fn kill_database(lab: &Lab) {
+    let processes = all().filter(|process| read(*process, "comm").trim() == DATABASE);
+    for process in processes.filter(|process| host_of(*process, lab.name()).is_some()) {
+        process.signal("KILL");
+    }
+}
+
+/// Returns the host of a container's process, if it belongs to the lab.
+fn host_of(process: Process, lab: &str) -> Option<String> {
+    let cgroups = read(process, "cgroup");
+    let (_, rest) = cgroups.split_once(&format!("/gantry-{lab}-"))?;
+    Some(rest.split_once('/')?.0.to_string())
+}
+
+/// What the scans of an [`InstanceWatch`] have found.
+#[derive(Debug, Default)]
+pub struct Sightings {
+    pub scans: u64,
+    /// The hosts that have run the database.
+    pub database_hosts: BTreeSet<String>,
+    /// Describes each pair of containers that ran an exclusive service at once.
+    pub overlaps: BTreeSet<String>,
+    programs: BTreeSet<&'static str>,
+}
+
+impl Sightings {
+    fn scan(&mut self, lab: &str) {
+        self.scans += 1;
+        let names: Vec<(Process, String)> = all().map(|process| (process, read(process, "comm"))).collect();
+        for program in EXCLUSIVE {
+            let hosts = instances(&names, program, lab);
+            if !hosts.is_empty() {
+                self.programs.insert(program);
+            }
+            if hosts.len() > 1 {
+                self.overlaps.insert(format!("{program} runs twice, on {hosts:?}"));
+            }
+            if program == DATABASE {
+                self.database_hosts.extend(hosts);
+            }
+        }
+    }
+}
+
+/// Continuously looks for the containers of the exclusive services, until it is dropped.
 pub struct InstanceWatch {
     running: mpsc::Sender<()>,
-    thread: JoinHandle<(u64, Vec<String>)>,
+    thread: JoinHandle<Sightings>,
 }
 
 impl InstanceWatch {
-    pub fn start(lab: &str) -> Self {
-        let cgroup = format!("/gantry-{lab}-");
+    pub fn start(lab: &Lab) -> Self {
+        let lab = lab.name().to_string();
         let (running, stopped) = mpsc::channel::<()>();
         let thread = std::thread::spawn(move || {
-            let mut scans = 0;
-            let mut overlaps = Vec::new();
-            let mut seen = [false; EXCLUSIVE.len()];
+            let mut sightings = Sightings::default();
+            sightings.scan(&lab);
             while stopped.recv_timeout(SCAN_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                scans += 1;
-                let names: Vec<(Process, String)> = all().map(|process| (process, read(process, "comm"))).collect();
-                for (program, seen) in EXCLUSIVE.into_iter().zip(&mut seen) {
-                    let found = instances(&names, program, &cgroup);
-                    *seen |= !found.is_empty();
-                    if found.len() > 1 {
-                        overlaps.push(format!("{program} runs twice: {found:?}"));
-                    }
-                }
+                sightings.scan(&lab);
             }
-            assert!(
-                seen.iter().all(|seen| *seen),
-                "the scans never found one of {EXCLUSIVE:?}"
-            );
-            (scans, overlaps)
+            sightings
         });
         Self { running, thread }
     }
 
-    /// Returns the number of scans, and a description of each that found two instances.
-    pub fn stop(self) -> (u64, Vec<String>) {
+    pub fn stop(self) -> Sightings {
         drop(self.running);
-        self.thread.join().expect("the scans succeed")
+        let sightings = self.thread.join().expect("the scans succeed");
+        assert_eq!(sightings.programs, EXCLUSIVE.into(), "the scans find every program");
+        sightings
     }
 }
 
-/// Returns one process of each container that runs the program.
-fn instances(names: &[(Process, String)], program: &str, cgroup: &str) -> Vec<Process> {
-    let matching = names
-        .iter()
-        .filter(|(process, name)| name.trim() == program && read(*process, "cgroup").contains(cgroup));
-    let mut found: BTreeMap<PathBuf, Process> = BTreeMap::new();
-    for (process, _) in matching {
+/// Returns the host of each container that runs the program.
+fn instances(names: &[(Process, String)], program: &str, lab: &str) -> Vec<String> {
+    let mut containers: BTreeMap<PathBuf, Process> = BTreeMap::new();
+    for (process, _) in names.iter().filter(|(_, name)| name.trim() == program) {
         if let Some(namespace) = pid_namespace(*process) {
-            found.entry(namespace).or_insert(*process);
+            containers.entry(namespace).or_insert(*process);
         }
     }
     // One may have exited during the scan, before the other started.
-    found.into_values().filter(|process| process.is_alive()).collect()
+    let running = containers.into_values().filter(|process| process.is_alive());
+    running.filter_map(|process| host_of(process, lab)).collect()
 }

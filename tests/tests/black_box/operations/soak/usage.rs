@@ -8,7 +8,7 @@ use super::{MEASURED, processes};
 const QUANTITIES: [(&str, u64); 6] = [
     ("memory in KiB", 16 << 10),
     ("descriptors", 16),
-    ("disk use without images in KiB", 32 << 10),
+    ("disk use without images and volumes in KiB", 32 << 10),
     ("disk use of images in KiB", 32 << 10),
     ("memory of the DNS processes in KiB", 16 << 10),
     ("descriptors of the DNS processes", 16),
@@ -16,6 +16,8 @@ const QUANTITIES: [(&str, u64); 6] = [
 const GROWTH_PERCENT_MAX: u64 = 25;
 /// Measured separately, because a percentage of its size would hide a leak elsewhere.
 const IMAGES_DIR: &str = "/var/lib/gantry/agent/images";
+/// Not measured, because every move leaves an old copy there for a day.
+const VOLUMES_DIR: &str = "/var/lib/gantry/agent/volumes";
 
 /// The [`QUANTITIES`] of each of the [`MEASURED`] daemons at one time.
 #[derive(Debug)]
@@ -34,7 +36,8 @@ impl Usage {
             [
                 memory_kib(daemon).expect("the daemon is running"),
                 descriptors(daemon).expect("the daemon is running"),
-                disk_kib(&["--exclude", IMAGES_DIR, "/var/lib/gantry"]).expect("the disk is readable"),
+                disk_kib(&["--exclude", IMAGES_DIR, "--exclude", VOLUMES_DIR, "/var/lib/gantry"])
+                    .expect("the disk is readable"),
                 disk_kib(&[IMAGES_DIR]).unwrap_or(0),
                 dns.iter().copied().filter_map(memory_kib).sum::<u64>(),
                 dns.iter().copied().filter_map(descriptors).sum::<u64>(),

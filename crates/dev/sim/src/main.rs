@@ -6,12 +6,16 @@
 //! gantry-sim --script FILE [--trace]
 //! ```
 //!
+//! A range also prints how many runs had each cause of a move or stop, and each pair of features. From 1,000 seeds on, it fails if one
+//! never occurs.
+//!
 //! With `--data`, each of these runs the scenario for the contents of volumes. `--machines` runs that for machine pools and
 //! `--csi` that for attachments, with `--seeds` or `--seed`.
 
 use std::process::ExitCode;
+use std::sync::Mutex;
 
-use gantry_sim::{InjectedBug, Script, Violation, csi, data, machines, run, run_all, shrink};
+use gantry_sim::{Coverage, InjectedBug, Script, Violation, csi, data, machines, run, run_all, shrink};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -19,6 +23,8 @@ use serde::de::DeserializeOwned;
 const SHRINK_RUNS: usize = 400;
 /// Number of failures after which a campaign stops.
 const FAILURES_MAX: usize = 20;
+/// Number of seeds within which everything that [`Coverage`] counts must occur.
+const COVERING_SEEDS: u64 = 1_000;
 
 #[derive(Default)]
 struct Options {
@@ -126,7 +132,8 @@ fn load<T: Serialize + DeserializeOwned>(options: &Options, generate: fn(u64) ->
 fn replay(script: &Script, options: &Options) -> bool {
     let verdict = run(script, options.bug, options.verbose);
     println!(
-        "{} steps, {} entries, {} ms, trace {:016x}",
+        "{:?}, {} steps, {} entries, {} ms, trace {:016x}",
+        script.features,
         script.steps.len(),
         verdict.entries,
         verdict.ended_at,
@@ -167,11 +174,19 @@ fn campaign(seeds: std::ops::Range<u64>, options: &Options) -> bool {
     let threads = options
         .threads
         .unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
+    let coverage = Mutex::new(Coverage::default());
     let run_seed = |seed| match options.is_data {
         false if options.is_machines => machines::run(seed, None, options.verbose),
         false if options.is_csi => csi::run(seed, None, options.verbose),
         true => data::run(&data::Script::from_seed(seed), options.bug, false),
-        false => run(&Script::from_seed(seed), options.bug, false).violation,
+        false => {
+            let result = run(&Script::from_seed(seed), options.bug, false);
+            coverage
+                .lock()
+                .expect("counting does not panic")
+                .add(&result.occurrences);
+            result.violation
+        }
     };
     let failures = run_all(seeds.clone(), run_seed, threads, FAILURES_MAX);
     let injected = InjectedBug::ALL.iter().find(|(_, bug)| Some(*bug) == options.bug);
@@ -187,6 +202,18 @@ fn campaign(seeds: std::ops::Range<u64>, options: &Options) -> bool {
         println!("seed {seed}: {} at {} ms: {first}", violation.invariant, violation.at);
         println!("  replay: cargo run --profile sim -p gantry-sim -- {scenario}--seed {seed}{bug} --trace");
     }
+    let coverage = coverage.into_inner().expect("counting does not panic");
+    let is_covered = !scenario.is_empty() || report_coverage(&coverage, seeds.end.saturating_sub(seeds.start));
     println!("seeds {}..{}: {} failed", seeds.start, seeds.end, failures.len());
-    failures.is_empty()
+    failures.is_empty() && is_covered
+}
+
+/// Prints the counts, and returns whether they suffice for this number of seeds.
+fn report_coverage(coverage: &Coverage, seeds: u64) -> bool {
+    print!("{coverage}");
+    let missing = coverage.missing();
+    if !missing.is_empty() {
+        println!("never occurred: {}", missing.join(", "));
+    }
+    missing.is_empty() || seeds < COVERING_SEEDS
 }

@@ -3,7 +3,10 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use gantry_model::panic::contain;
+
 use crate::bugs::InjectedBug;
+use crate::coverage::Occurrences;
 use crate::script::{Script, Step};
 use crate::world::World;
 use crate::world::check::Violation;
@@ -18,8 +21,8 @@ pub struct RunResult {
     pub hash: u64,
     /// Number of committed entries.
     pub entries: usize,
-    /// Number of rebalancing moves.
-    pub moves: usize,
+    /// The moves, stops and features that have occurred.
+    pub occurrences: Occurrences,
     /// Number of times that a sleeping service was woken.
     pub wake_ups: usize,
     /// Numbers of released and of adopted replicas.
@@ -34,7 +37,9 @@ pub struct RunResult {
 #[must_use]
 pub fn run(script: &Script, bug: Option<InjectedBug>, verbose: bool) -> RunResult {
     let mut world = World::new(script.clone(), bug, Trace::new(verbose));
-    while world.process_next_event() {}
+    if let Err(panic) = contain(|| while world.process_next_event() {}) {
+        world.check.violation(world.now, "panic", panic.to_string());
+    }
     if world.check.violation.is_some() {
         world
             .trace
@@ -46,7 +51,7 @@ pub fn run(script: &Script, bug: Option<InjectedBug>, verbose: bool) -> RunResul
         violation: world.check.violation.clone(),
         hash: world.trace.hash(),
         entries: world.check.committed(),
-        moves: world.check.moves.len(),
+        occurrences: world.check.occurrences.clone(),
         wake_ups: world.check.wake_ups,
         transfers: world.check.transfers,
         prepared_images: world.nodes.iter().map(|node| node.prepared_count).sum(),
@@ -60,18 +65,16 @@ pub fn run(script: &Script, bug: Option<InjectedBug>, verbose: bool) -> RunResul
 pub fn shrink(script: &Script, bug: Option<InjectedBug>, invariant: &str, runs_max: usize) -> Script {
     let fails = |steps: &[Step]| {
         let script = Script {
-            seed: script.seed,
-            prepares_images: script.prepares_images,
             steps: steps.to_vec(),
+            ..script.clone()
         };
         run(&script, bug, false)
             .violation
             .is_some_and(|violation| violation.invariant == invariant)
     };
     Script {
-        seed: script.seed,
-        prepares_images: script.prepares_images,
         steps: shrink_steps(script.steps.clone(), fails, runs_max),
+        ..script.clone()
     }
 }
 

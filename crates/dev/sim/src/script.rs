@@ -1,13 +1,17 @@
 //! The script of a run: timed client actions and faults. A script is generated from a seed, and any subset of its steps
 //! can be run, which enables shrinking.
 
+mod demand;
+mod faults;
+mod features;
 mod gangs;
 mod moves;
+mod pools;
 mod reservations;
-mod sleep;
 mod stalls;
+mod storage;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::resource::LABEL_SERVICE;
 use gantry_model::spec::{
@@ -16,7 +20,10 @@ use gantry_model::spec::{
 use gantry_model::{DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::kubernetes::{self, Request};
+pub use self::faults::{Fault, Host};
+pub use self::features::Feature;
+pub(crate) use self::storage::csi_setup;
+use crate::kubernetes::Request;
 use crate::rng::Rng;
 use crate::specs;
 
@@ -31,8 +38,6 @@ pub const NODES: usize = 4;
 /// Number of nodes that may join later.
 pub const SPARE_NODES: usize = 2;
 
-/// Number of consecutive seeds that use the same API.
-const SEEDS_PER_BLOCK: u64 = 16;
 /// One in this many runs ends with an idle phase.
 const IDLE_PHASE_EVERY: u64 = 4;
 /// Duration of the idle phase: long enough for the last node to join, become eligible for conservative rebalancing, and
@@ -51,6 +56,9 @@ pub struct Script {
     /// Whether nodes prepare images before replicas stop, and the cluster has a second image.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub prepares_images: bool,
+    /// The features that it was generated with. Some also turn on a part of the simulated nodes, or of their surroundings.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub features: BTreeSet<Feature>,
 }
 
 /// A timed action.
@@ -133,6 +141,20 @@ pub enum ScriptAction {
         once: bool,
         /// The number of node failures to keep room for.
         headroom: u32,
+    },
+    /// Moves a local volume.
+    MoveVolume {
+        /// Selects among the volumes, modulo their number.
+        choice: usize,
+        /// The index of the target node.
+        node: usize,
+    },
+    /// Cancels a move of a volume, if one can still be cancelled.
+    CancelVolumeMove,
+    /// Promotes the standby copy of a volume whose node was removed.
+    Promote {
+        /// The key of the volume.
+        volume: String,
     },
     /// Sets a node's availability.
     Availability {
@@ -218,6 +240,9 @@ impl ScriptAction {
             | Self::Write { .. }
             | Self::Read { .. }
             | Self::Consolidate { .. }
+            | Self::MoveVolume { .. }
+            | Self::CancelVolumeMove
+            | Self::Promote { .. }
             | Self::RemoveNode { .. }
             | Self::LoseMachine { .. }
             | Self::Join { .. }
@@ -226,97 +251,7 @@ impl ScriptAction {
     }
 }
 
-/// An injectable fault.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Fault {
-    /// A server crashes and loses unsynced data.
-    ServerDown(usize),
-    /// A machine crashes with all its containers.
-    NodeDown(usize),
-    /// An agent crashes while its containers keep running.
-    AgentDown(usize),
-    /// A server's process is suspended. What arrives meanwhile waits, and is handled in any order when it resumes.
-    Stall(usize),
-    /// A one-way partition from the first host to the second.
-    Cut(Host, Host),
-    /// A host is partitioned from all others, in both directions.
-    Isolate(Host),
-    /// Messages between servers are lost, and also duplicated, at this rate per thousand.
-    Loss(u64),
-    /// Messages are delayed by up to this many milliseconds.
-    Slow(u64),
-    /// A server's disk takes this many milliseconds to sync.
-    SlowDisk(usize, u64),
-    /// A server's wall clock is skewed by this many milliseconds.
-    Skew(usize, i64),
-    /// A server crashes, and loses this many synced entries at the end of its log.
-    LogDamage(usize, usize),
-    /// When the fault ends, a server restarts on its disk as that was when the fault began.
-    ServerRollback(usize),
-    /// A machine crashes, and loses some of its agent's records.
-    AgentFileDamage(usize),
-    /// When the fault ends, a machine boots with its agent's files as they were when the fault began.
-    NodeRollback(usize),
-}
-
-impl Fault {
-    /// Returns the host whose daemon cannot run while the fault lasts.
-    pub(crate) const fn stopped_host(&self) -> Option<Host> {
-        match *self {
-            Self::ServerDown(server) | Self::LogDamage(server, _) => Some(Host::Server(server)),
-            Self::NodeDown(node) | Self::AgentDown(node) | Self::AgentFileDamage(node) => Some(Host::Node(node)),
-            Self::Stall(_)
-            | Self::Cut(..)
-            | Self::Isolate(_)
-            | Self::Loss(_)
-            | Self::Slow(_)
-            | Self::SlowDisk(..)
-            | Self::Skew(..)
-            | Self::ServerRollback(_)
-            | Self::NodeRollback(_) => None,
-        }
-    }
-}
-
-/// A network host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Host {
-    /// A server, by index.
-    Server(usize),
-    /// A node, by index.
-    Node(usize),
-    /// An API client.
-    Client,
-}
-
 impl Script {
-    /// Generates the script for a seed. The two APIs take turns in blocks of seeds, because the remainders of a seed select other variations.
-    #[must_use]
-    pub fn from_seed(seed: u64) -> Self {
-        match (seed / SEEDS_PER_BLOCK).is_multiple_of(2) {
-            true if seed % SEEDS_PER_BLOCK == 12 => Self::with_moves(seed),
-            true if seed % SEEDS_PER_BLOCK == 13 => Self::with_gangs(seed),
-            true if seed % SEEDS_PER_BLOCK == 14 => Self::with_sleep(seed),
-            true => Self::native(seed),
-            false => Self::kubernetes(seed),
-        }
-    }
-
-    /// Generates a script with Kubernetes objects. It has the faults, the changes of nodes and the registers of the native script.
-    #[must_use]
-    pub fn kubernetes(seed: u64) -> Self {
-        let mut steps = Self::native(seed).steps;
-        steps.retain(|step| !step.action.concerns_services());
-        for (at, request) in kubernetes::generate(seed, FAULT_PHASE_MS) {
-            let action = ScriptAction::Kubernetes(request);
-            steps.push(Step { at, action });
-        }
-        steps.sort_by_key(|step| step.at);
-        Self::with_images(seed, steps)
-    }
-
     /// Completes a script. An eighth of the seeds prepare images, and half of their specs get another image. Uses a separate RNG so that
     /// the seed's other random streams are unaffected.
     fn with_images(seed: u64, mut steps: Vec<Step>) -> Self {
@@ -331,6 +266,7 @@ impl Script {
             seed,
             steps,
             prepares_images,
+            features: BTreeSet::new(),
         }
     }
 
@@ -341,36 +277,10 @@ impl Script {
             .any(|step| matches!(step.action, ScriptAction::Kubernetes(_)))
     }
 
-    /// Generates a script with services that have Docker's rules.
+    /// Generates a script with services that have Docker's rules, and no [`Feature`] beyond those.
     #[must_use]
     pub fn native(seed: u64) -> Self {
-        let mut rng = Rng::new(seed ^ 0x5EED);
-        let mut steps = initial_services(&mut rng);
-        let count = rng.between(12, 40);
-        // Some runs have no faults, to isolate bugs that client actions trigger on their own.
-        let fault_free = rng.one_in(8);
-        for _ in 0..count {
-            let at = rng.between(3_000, FAULT_PHASE_MS);
-            let action = if fault_free || rng.one_in(2) {
-                random_action(&mut rng)
-            } else {
-                fault(&mut rng)
-            };
-            steps.push(Step { at, action });
-        }
-        steps.extend(register_operations(&mut rng));
-        rebalance(&mut steps, seed);
-        add_policies(&mut steps, seed);
-        add_volumes_and_cron(&mut steps, seed);
-        add_affinities(&mut steps, seed);
-        reservations::add(&mut steps, seed);
-        add_frontends(&mut steps, seed);
-        add_relabeling(&mut steps, seed);
-        add_pod_rules(&mut steps, seed);
-        add_disk_faults(&mut steps, seed);
-        stalls::add(&mut steps, seed);
-        steps.sort_by_key(|step| step.at);
-        Self::with_images(seed, steps)
+        Self::with_images(seed, native_steps(seed))
     }
 
     /// Returns the initial wall clock time. With a cron job it is randomized, so that the job can be due at any point
@@ -394,6 +304,37 @@ impl Script {
             0
         }
     }
+}
+
+/// Generates random services, changes of nodes, operations on registers, and faults.
+fn native_steps(seed: u64) -> Vec<Step> {
+    let mut rng = Rng::new(seed ^ 0x5EED);
+    let mut steps = initial_services(&mut rng);
+    let count = rng.between(12, 40);
+    // Some runs have no faults, to isolate bugs that client actions trigger on their own.
+    let fault_free = rng.one_in(8);
+    for _ in 0..count {
+        let at = rng.between(3_000, FAULT_PHASE_MS);
+        let action = if fault_free || rng.one_in(2) {
+            random_action(&mut rng)
+        } else {
+            faults::random(&mut rng)
+        };
+        steps.push(Step { at, action });
+    }
+    steps.extend(register_operations(&mut rng));
+    rebalance(&mut steps, seed);
+    add_policies(&mut steps, seed);
+    add_volumes_and_cron(&mut steps, seed);
+    add_affinities(&mut steps, seed);
+    reservations::add(&mut steps, seed);
+    add_frontends(&mut steps, seed);
+    add_relabeling(&mut steps, seed);
+    add_pod_rules(&mut steps, seed);
+    faults::add_disk_faults(&mut steps, seed);
+    stalls::add(&mut steps, seed);
+    steps.sort_by_key(|step| step.at);
+    steps
 }
 
 /// Changes the image of an action that applies a workload. The template of a Job is immutable.
@@ -662,34 +603,6 @@ fn add_affinities(steps: &mut Vec<Step>, seed: u64) {
     }
 }
 
-/// In a quarter of the runs, damages files, rolls back disks, and cuts the power of all machines at once. Uses a separate RNG.
-fn add_disk_faults(steps: &mut Vec<Step>, seed: u64) {
-    if seed % 4 != 1 {
-        return;
-    }
-    let mut rng = Rng::new(seed ^ 0xD15C);
-    for _ in 0..rng.between(2, 6) {
-        let server = rng.below(SERVERS as u64) as usize;
-        let node = rng.below(NODES as u64) as usize;
-        let faults = match rng.below(9) {
-            0 | 1 => vec![Fault::LogDamage(server, rng.between(1, 80) as usize)],
-            2 | 3 => vec![Fault::ServerRollback(server)],
-            4 | 5 => vec![Fault::AgentFileDamage(node)],
-            6 | 7 => vec![Fault::NodeRollback(node)],
-            _ => (0..SERVERS)
-                .map(Fault::ServerDown)
-                .chain((0..NODES).map(Fault::NodeDown))
-                .collect(),
-        };
-        let at = rng.between(3_000, FAULT_PHASE_MS);
-        let duration_ms = rng.pick(&[300, 2_000, 8_000, 15_000]).unwrap_or(300);
-        for fault in faults {
-            let action = ScriptAction::Fault { fault, duration_ms };
-            steps.push(Step { at, action });
-        }
-    }
-}
-
 /// Generates register writes that are closely followed by reads, which expose writes that were acknowledged too early.
 fn register_operations(rng: &mut Rng) -> Vec<Step> {
     let mut steps = Vec::new();
@@ -761,29 +674,6 @@ fn random_action(rng: &mut Rng) -> ScriptAction {
             node: NODES + rng.below(SPARE_NODES as u64) as usize,
         },
     }
-}
-
-fn fault(rng: &mut Rng) -> ScriptAction {
-    let server = rng.below(SERVERS as u64) as usize;
-    let node = rng.below(NODES as u64) as usize;
-    let any = |rng: &mut Rng| match rng.below(2) {
-        0 => Host::Server(rng.below(SERVERS as u64) as usize),
-        _ => Host::Node(rng.below(NODES as u64) as usize),
-    };
-    let fault = match rng.below(16) {
-        0..=2 => Fault::ServerDown(server),
-        3 => Fault::NodeDown(node),
-        4 | 5 => Fault::AgentDown(node),
-        6 | 7 => Fault::Cut(any(rng), any(rng)),
-        8 | 9 => Fault::Isolate(Host::Server(server)),
-        10 => Fault::Isolate(Host::Node(node)),
-        11 => Fault::Loss(rng.between(50, 400)),
-        12 => Fault::Slow(rng.between(50, 800)),
-        13 => Fault::SlowDisk(server, rng.between(20, 600)),
-        _ => Fault::Skew(server, rng.between(0, 20_000) as i64 - 10_000),
-    };
-    let duration_ms = rng.pick(&[300, 900, 2_000, 4_000, 8_000, 15_000]).unwrap_or(300);
-    ScriptAction::Fault { fault, duration_ms }
 }
 
 /// Returns the initial labels of a node.

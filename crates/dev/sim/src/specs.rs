@@ -1,14 +1,15 @@
 //! Generators of service specs, and the behavior of their containers.
 
-use gantry_model::object::{ClusterConfig, ClusterRecord, ImageRecord, RootCertificate, TagRecord};
+use gantry_model::object::{ClusterConfig, ClusterRecord, ImageRecord, RootCertificate, Slot, TagRecord};
 use gantry_model::spec::{
     Affinity, Amount, Autoscale, CanaryStep, Concurrency, ConstraintKey, Container, CronSpec, Dependency,
     DependencyCondition, FailureAction, GenericResource, HealthCheck, HealthTest, Hook, JobSpec, Mode, Mount,
     MountKind, NetworkAttachment, Placement, PortMode, PortSpec, Preference, Probe, ProbeAction, Protocol, Resources,
     RestartCondition, RolloutEngine, RolloutStrategy, ScaleTarget, ServiceAffinity, ServiceAffinityRule, ServiceSpec,
-    StartOrder, Stateful, Toleration, UpdateConfig, UpdateOrder, VOLUME_SLOT, VolumeRule,
+    StartOrder, Stateful, Toleration, UpdateConfig, UpdateOrder, VOLUME_SLOT, VolumeRule, anonymous_prefix,
+    anonymous_volume,
 };
-use gantry_model::{ByteSize, DurationMs, MilliCpu, Name, NodeId, Timestamp};
+use gantry_model::{ByteSize, DurationMs, MilliCpu, Name, NodeId, ServiceId, Timestamp};
 use gantry_state::{Object, Op};
 
 use crate::rng::Rng;
@@ -17,6 +18,24 @@ use crate::rng::Rng;
 pub const NAMES: &[&str] = &["web", "api", "db", "batch"];
 /// The cron job of some runs.
 pub const NIGHTLY: &str = "nightly";
+/// The healthy service that moves, sleeps and is autoscaled.
+pub const WORKER: &str = "worker";
+/// The gang that needs GPUs.
+pub const TRAIN: &str = "train";
+/// The service that only the machine pool can run.
+pub const BURST: &str = "burst";
+/// The service with the CSI volume.
+pub const STORE: &str = "store";
+/// The service with a local volume of the same name, which may have a standby copy.
+pub const LEDGER: &str = "ledger";
+/// The services that are never repaired, so that the cluster must come to rest with their policies in force.
+pub const LASTING: &[&str] = &[WORKER, TRAIN, BURST, STORE, LEDGER];
+/// The name of the machine pool.
+pub const POOL: &str = "workers";
+/// The size of its machines.
+pub const MACHINE_CPU: MilliCpu = MilliCpu::cores(2);
+/// What a replica of [`BURST`] reserves. Two fit on a machine.
+pub const BURST_CPU: MilliCpu = MilliCpu(900);
 /// The image of most containers.
 pub const IMAGE: &str = "docker.io/library/app:1";
 /// The digest of that image.
@@ -359,7 +378,7 @@ pub fn nightly(rng: &mut Rng) -> ServiceSpec {
 }
 
 /// Returns a volume mount at `/data`, which is anonymous if `name` is `None`.
-fn volume(name: Option<&str>) -> Mount {
+pub fn volume(name: Option<&str>) -> Mount {
     Mount {
         target: "/data".to_string(),
         read_only: false,
@@ -371,6 +390,23 @@ fn volume(name: Option<&str>) -> Mount {
             device: None,
         },
     }
+}
+
+/// Returns the names, on a node's disk, of the local volumes that a slot mounts.
+pub fn local_volumes(service: ServiceId, spec: &ServiceSpec, slot: Slot) -> Vec<String> {
+    let mut volumes = Vec::new();
+    for mount in &spec.template.containers[0].spec.mounts {
+        let MountKind::Volume { name, node_name, .. } = &mount.kind else {
+            continue;
+        };
+        match (name, node_name) {
+            (_, Some(name)) if spec.placement.attached_volumes.contains(name) => {}
+            (_, Some(name)) => volumes.push(slot.volume_name(name)),
+            (Some(name), None) => volumes.push(format!("shop_{name}")),
+            (None, None) => volumes.push(anonymous_volume(&anonymous_prefix(service, slot), "", &mount.target)),
+        }
+    }
+    volumes
 }
 
 /// Varies the volumes of a run by its seed: `web` shares the volume of `db` or has an anonymous one, or `db` has one per slot.

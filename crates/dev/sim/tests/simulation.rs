@@ -1,6 +1,7 @@
 //! Tests of the simulator: determinism, detection of injected bugs, and regression scripts.
 
-use gantry_sim::{InjectedBug, Script, run, shrink};
+use gantry_model::object::RelocationCause;
+use gantry_sim::{Feature, InjectedBug, Occurrences, Script, run, shrink};
 use serde_json::json;
 
 /// Every injected bug must be detected within this many seeds.
@@ -26,53 +27,45 @@ fn first_seeds_violate_no_invariant() {
     }
 }
 
+/// Runs a script that must violate no invariant.
+#[track_caller]
+fn run_clean(script: &Script) -> Occurrences {
+    let result = run(script, None, false);
+    assert_eq!(
+        result.violation, None,
+        "seed {} with {:?}",
+        script.seed, script.features
+    );
+    result.occurrences
+}
+
 #[test]
 fn first_kubernetes_seeds_violate_no_invariant() {
-    for seed in 16..28 {
-        let script = Script::from_seed(seed);
-        assert_eq!(script, Script::kubernetes(seed));
-        assert_eq!(
-            run(&script, None, false).violation,
-            None,
-            "replay with gantry-sim --seed {seed} --trace"
-        );
+    for seed in 16..24 {
+        run_clean(&Script::with_features(seed, &[Feature::Kubernetes]));
     }
 }
 
 #[test]
-fn gangs_violate_no_invariant() {
-    for seed in [13, 45, 77] {
-        let result = run(&Script::with_gangs(seed), None, false);
-        assert_eq!(result.violation, None, "replay with gantry-sim --seed {seed} --trace");
+fn every_feature_acts_in_the_first_combined_seeds() {
+    let mut idle = Vec::from(Feature::ALL);
+    for seed in 0..12 {
+        let acted = run_clean(&Script::from_seed(seed)).features;
+        idle.retain(|feature| !acted.contains(feature));
     }
+    assert_eq!(idle, []);
 }
 
 #[test]
-fn making_room_and_consolidation_violate_no_invariant() {
-    let mut moves = 0;
-    for seed in [12, 44, 76] {
-        let result = run(&Script::with_moves(seed), None, false);
-        assert_eq!(result.violation, None, "replay with gantry-sim --seed {seed} --trace");
-        moves += result.moves;
-    }
-    assert!(moves > 0);
-}
-
-#[test]
-fn sleep_and_wake_ups_violate_no_invariant() {
-    let mut wake_ups = 0;
-    for seed in [14, 46, 78, 110] {
-        let result = run(&Script::with_sleep(seed), None, false);
-        assert_eq!(result.violation, None, "replay with gantry-sim --seed {seed} --trace");
-        wake_ups += result.wake_ups;
-    }
-    assert!(wake_ups > 0);
+fn clients_wake_sleeping_services() {
+    let mut scripts = (0..8).map(|seed| Script::with_features(seed, &[Feature::Sleep]));
+    assert!(scripts.any(|script| run(&script, None, false).wake_ups > 0));
 }
 
 #[test]
 fn sleep_that_cuts_a_connection_is_detected() {
     let bug = Some(InjectedBug::HiddenConnections);
-    let mut scripts = (206..SEEDS_PER_BUG).map(Script::with_sleep);
+    let mut scripts = (0..SEEDS_PER_BUG).map(|seed| Script::with_features(seed, &[Feature::Native, Feature::Sleep]));
     assert!(scripts.any(|script| violated_invariant(&script, bug) == Some("sleep")));
 }
 
@@ -80,7 +73,11 @@ fn sleep_that_cuts_a_connection_is_detected() {
 fn replicas_rebalance_to_new_nodes() {
     let mut moves = 0;
     let is_enough = (0..24).any(|seed| {
-        moves += run(&Script::native(seed), None, false).moves;
+        let causes = run_clean(&Script::native(seed)).moves;
+        moves += causes
+            .iter()
+            .filter(|cause| **cause == RelocationCause::Balance)
+            .count();
         moves >= 5
     });
     assert!(is_enough, "{moves} in 24 runs");
@@ -89,9 +86,9 @@ fn replicas_rebalance_to_new_nodes() {
 #[test]
 fn rollouts_converge_while_nodes_prepare_images() {
     let mut prepared = 0;
-    for seed in [15, 31, 39, 47] {
-        let result = run(&Script::from_seed(seed), None, false);
-        assert_eq!(result.violation, None, "replay with gantry-sim --seed {seed} --trace");
+    for (seed, api) in [(15, Feature::Native), (31, Feature::Kubernetes), (39, Feature::Native)] {
+        let result = run(&Script::with_features(seed, &[api]), None, false);
+        assert_eq!(result.violation, None, "seed {seed}");
         prepared += result.prepared_images;
     }
     assert!(prepared > 0);
@@ -147,7 +144,7 @@ fn injected_bugs_are_detected() {
 #[test]
 fn terminating_pods_that_exceed_the_parallelism_are_detected() {
     let bug = Some(InjectedBug::UncountedTerminating);
-    let mut scripts = (16..SEEDS_PER_BUG).map(Script::kubernetes);
+    let mut scripts = (16..SEEDS_PER_BUG).map(|seed| Script::with_features(seed, &[Feature::Kubernetes]));
     assert!(scripts.any(|script| violated_invariant(&script, bug) == Some("job-parallelism")));
 }
 

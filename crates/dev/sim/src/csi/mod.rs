@@ -12,8 +12,6 @@
 //!
 //! Out of scope: consensus, provisioning and VolumeAttachments.
 
-mod machine;
-mod project;
 #[cfg(test)]
 mod tests;
 mod world;
@@ -22,11 +20,11 @@ use gantry_model::NodeId;
 use gantry_model::object::Availability;
 use gantry_state::State;
 
-use self::machine::Power;
-use self::project::Setup;
 pub use self::world::Bug;
 use self::world::{NODES, World};
 use crate::Violation;
+use crate::models::csi_machine::Power;
+use crate::models::csi_project::Setup;
 
 /// Runs the faults of a seed, and returns the first violation.
 #[must_use]

@@ -7,9 +7,9 @@ use gantry_model::object::{Availability, ClusterConfig, NodeCondition};
 use gantry_model::{ByteSize, DurationMs, NodeId, ObjectRef};
 use gantry_state::{Key, NewEvent, Op};
 
-use super::machine::Power;
-use super::project::{DRIVER, Setup, claim};
 use super::world::{Bug, NODES, World};
+use crate::models::csi_machine::Power;
+use crate::models::csi_project::{DRIVER, Setup, claim};
 
 const FENCED: Setup = Setup {
     is_leased: true,

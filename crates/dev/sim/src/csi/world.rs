@@ -12,10 +12,10 @@ use gantry_model::{DurationMs, NodeId, Timestamp};
 use gantry_reconcile::Target;
 use gantry_state::{Key, Op, Outcome, State, Transaction};
 
-use super::machine::{Machine, Power};
-use super::project::{Setup, claim};
 use crate::Violation;
-use crate::data::project::initial_objects;
+use crate::data::project::{IMAGE, initial_objects};
+use crate::models::csi_machine::{Machine, Power};
+use crate::models::csi_project::{Setup, claim};
 use crate::rng::Rng;
 
 pub(super) const NODES: u64 = 3;
@@ -147,7 +147,7 @@ impl World {
     }
 
     pub(super) fn scale(&mut self, replicas: u32) {
-        let decision = admission::apply(&self.state, &self.env, &self.setup.manifest(replicas), false);
+        let decision = admission::apply(&self.state, &self.env, &self.setup.manifest(IMAGE, replicas), false);
         self.commit(&decision.expect("the project is valid").transaction);
     }
 

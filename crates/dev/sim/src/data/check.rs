@@ -8,11 +8,11 @@ use gantry_model::volume_move::{Origin, Transfer};
 use gantry_model::{ReplicaId, Uid};
 use gantry_state::{Change, Object};
 
-use super::disk::{Directory, Effect};
 use super::machine::{Activity, Container, Machine, Power};
-use super::oracle::{Waiver, WriteId};
+use super::oracle::Waiver;
 use super::world::{START, World};
 use crate::Violation;
+use crate::models::disk::{Directory, Effect, WriteId};
 
 impl World {
     pub(super) fn violate(&mut self, invariant: &'static str, message: String) {

@@ -11,9 +11,8 @@ use gantry_model::volume_move::MoveAssignment;
 use gantry_model::{MoveId, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_state::State;
 
-use super::agent::Agent;
-use super::disk::{Directories, Directory, Disk, MoveRecord};
-use super::oracle::{Contents, WriteId};
+use crate::models::disk::{Contents, Directories, Disk, MoveRecord, WriteId};
+use crate::models::volume_agent::Agent;
 
 /// The mount point of the anonymous volume.
 pub(super) const ANONYMOUS_TARGET: &str = "/var/lib/db";
@@ -259,10 +258,7 @@ impl Machine {
                 container.stop();
             } else if container.activity == Activity::Idle && !is_blocked && (is_current || !container.is_leased) {
                 for volume in &container.volumes {
-                    let directory = self.disk.copies.entry(volume.clone());
-                    let directory = directory.or_insert_with(|| Directory::new(volume, env));
-                    directory.copy.user = container.user.clone();
-                    directory.used_at = env.now();
+                    self.disk.mount(volume, container.user.clone(), env);
                     (agent.volumes).extend((!is_anonymous_volume(volume)).then(|| (volume.clone(), env.now())));
                 }
                 let is_first = container.started_at.replace(env.now()).is_none() && is_current;

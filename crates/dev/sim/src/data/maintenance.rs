@@ -5,13 +5,12 @@ use gantry_model::volume_copy::CopyKind;
 use gantry_model::volume_move::{MoveAction, MovePhase, Transfer};
 use gantry_model::{DurationMs, Timestamp};
 
-use super::agent::Surroundings;
-use super::disk::Directory;
 use super::machine::Activity;
-use super::oracle::Contents;
 use super::script::Audience;
 use super::world::World;
 use crate::InjectedBug;
+use crate::models::disk::{Contents, Directory};
+use crate::models::volume_agent::Surroundings;
 
 /// One in this many last copies is not complete before the machine must power off.
 const LAST_COPY_FAILS_EVERY: u64 = 3;

@@ -15,9 +15,7 @@
 //! Out of scope: consensus, the data path and partitions in which replicas keep running, which the rest of this crate covers.
 //! Also the writes of a replica from before a recovery that its node has started again, in the seconds until a recovered cluster has reconciled its volumes.
 
-mod agent;
 mod check;
-mod disk;
 mod machine;
 mod maintenance;
 mod operator;

@@ -16,14 +16,14 @@ use gantry_model::{ApiError, DurationMs, MoveId, Timestamp};
 use gantry_reconcile::copies;
 use gantry_state::Op;
 
-use super::disk::{Directories, Directory};
 use super::machine::{ANONYMOUS_TARGET, Power};
 use super::maintenance::Stop;
-use super::oracle::{Contents, Waiver};
+use super::oracle::Waiver;
 use super::project::{manifest, namespace};
 use super::script::{Command, NODES, Place};
 use super::world::World;
 use crate::InjectedBug;
+use crate::models::disk::{Contents, Directories, Directory};
 
 impl World {
     /// Returns `None` if the command is refused, or has nothing to act on.

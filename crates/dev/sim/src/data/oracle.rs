@@ -2,13 +2,7 @@
 //!
 //! **Invariant:** the oracle knows only contents and commands, never a lineage or a decision of the leader.
 
-use std::collections::BTreeSet;
-
-/// An acknowledged write to one volume.
-pub(super) type WriteId = usize;
-
-/// The writes in a copy.
-pub(super) type Contents = BTreeSet<WriteId>;
+use crate::models::disk::{Contents, WriteId};
 
 /// What an operator's command means for a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -11,10 +11,10 @@ use gantry_reconcile::copies::{self, Located};
 use gantry_state::{Key, Op};
 
 use super::machine::{Activity, Power};
-use super::oracle::Contents;
 use super::project::manifest;
 use super::script::{Command, NODES};
 use super::world::{LEASE, World};
+use crate::models::disk::Contents;
 
 /// Maximum number of times that the operator looks at the cluster and acts.
 const REMEDIES_MAX: usize = 8;

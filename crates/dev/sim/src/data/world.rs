@@ -12,11 +12,11 @@ use gantry_model::volume_move::{MoveAction, Transfer};
 use gantry_model::{DurationMs, MoveId, NodeId, ServiceId, Timestamp};
 use gantry_state::{Op, Outcome, State, Transaction};
 
-use super::agent::{Surroundings, lacks_data_of};
-use super::disk::{Directories, Directory, Halt};
 use super::machine::{Assignments, DiskSnapshot, Machine, Session};
-use super::oracle::{Contents, Oracle, Waiver};
+use super::oracle::{Oracle, Waiver};
 use super::script::{Layout, NODES, Standby};
+use crate::models::disk::{Contents, Directories, Directory, Halt};
+use crate::models::volume_agent::Surroundings;
 use crate::rng::Rng;
 use crate::{InjectedBug, Violation};
 
@@ -362,34 +362,20 @@ impl World {
         }
     }
 
-    /// A source raises its checkpoints whenever it freezes for a standby copy. Here that happens only if the copy would get other writes,
-    /// so that the cluster can come to rest.
+    /// Has the source of a standby copy freeze its volumes, if it serves them.
     pub(super) fn raise_checkpoints(&mut self, target: usize, transfer: &Transfer) {
-        let Some(served) = self.served(transfer, MoveAction::Replicate) else {
-            return;
-        };
-        let record = self.machines[target].disk.moves.get(&transfer.id);
-        let complete = record.map(|record| record.complete.clone()).unwrap_or_default();
-        if lacks_data_of(&served, &complete, transfer) {
-            return;
-        }
-        let source = &mut self.machines[Self::index(transfer.source)].disk;
-        for (name, directory) in source.copies.iter_mut().filter(|(name, _)| served.contains_key(*name)) {
-            if complete
-                .get(name)
-                .is_none_or(|copy| copy.contents != directory.contents)
-            {
-                directory.copy.lineage.checkpoint += 1;
-            }
+        if self.served(transfer, MoveAction::Replicate).is_some() {
+            let complete = self.machines[target].disk.complete_copies(transfer);
+            let source = &mut self.machines[Self::index(transfer.source)];
+            source.disk.freeze_for_standby(transfer, &complete);
         }
     }
 
     /// Returns the volumes that the source of a transfer serves for an action.
     pub(super) fn served(&self, transfer: &Transfer, action: MoveAction) -> Option<Directories> {
         let source = &self.machines[Self::index(transfer.source)];
-        let own = source.disk.copies.iter().filter(|(name, _)| transfer.includes(name));
         let is_served = source.agent.as_ref()?.serves(transfer.id, action);
-        is_served.then(|| own.map(|(name, directory)| (name.clone(), directory.clone())).collect())
+        is_served.then(|| source.disk.volumes_of(transfer))
     }
 
     /// Commits the controller's proposal, or has it make one. Returns whether there was any.

@@ -13,7 +13,6 @@
 //!
 //! Out of scope: consensus, and data that is created between the last inspection of a node and its removal.
 
-mod cloud;
 #[cfg(test)]
 mod tests;
 mod world;
@@ -21,10 +20,10 @@ mod world;
 use gantry_model::object::{Availability, MachinePhase};
 use gantry_state::{Op, State};
 
-use self::cloud::Fault;
 pub use self::world::Bug;
 use self::world::{World, identity, service};
 use crate::Violation;
+use crate::models::cloud::Fault;
 
 /// Each machine has room for two replicas.
 const REPLICAS_MAX: u32 = 8;

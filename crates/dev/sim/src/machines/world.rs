@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use gantry_env::{Env, FreshIds, Seeded};
 use gantry_leader::tasks::machines::{self, Call, Inputs, Pool, Reply, Report, Scaler};
 use gantry_leader::{Clocks, Controller, NodeInfo, VolatileState, admission};
-use gantry_model::object::{IdentityRecord, NodeFacts, Role, TokenRecord};
+use gantry_model::object::{IdentityRecord, NodeFacts, Role};
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::spec::{Application, ServiceSpec};
 use gantry_model::{ByteSize, DurationMs, MilliCpu, Name, NodeId, Timestamp, TokenId};
 use gantry_state::{Key, Object, Op, Outcome, Precondition, State, Transaction};
 use serde_json::json;
 
-use super::cloud::{Cloud, FOREIGN, Instance};
 use crate::Violation;
 use crate::data::project::{IMAGE, initial_objects};
+use crate::models::cloud::{Cloud, FOREIGN, Instance, join_token};
 use crate::rng::Rng;
 
 const START: Timestamp = Timestamp(1_795_446_030_000);
@@ -345,7 +345,7 @@ impl World {
             servers: &self.servers,
             env: &self.env,
         };
-        let mut round = self.scaler.decide(inputs, &mut |_, ttl| token(inputs.env, ttl));
+        let mut round = self.scaler.decide(inputs, &mut |_, ttl| join_token(inputs.env, ttl));
         let mut transaction = round.transaction.clone().requiring(Precondition::Term(self.term));
         transaction
             .ops
@@ -413,15 +413,8 @@ impl World {
             Call::Inspect(id) => self.inspections.push(id),
             Call::Create(id) => {
                 let machine = self.state.machine(id).expect("a machine is stored before its creation");
-                let instance = Instance {
-                    token: *machine.tokens.last().expect("its token is stored too"),
-                    cpu: self.actual_cpu.unwrap_or(machine.template.cpu),
-                    boots_at: None,
-                    identity: None,
-                    has_data: false,
-                    is_cut_off: false,
-                    is_rejected: false,
-                };
+                let token = *machine.tokens.last().expect("its token is stored too");
+                let instance = Instance::new(token, self.actual_cpu.unwrap_or(machine.template.cpu));
                 self.cloud
                     .change(call, (machine.name.clone(), Some(instance)), now, &mut self.rng);
             }
@@ -461,19 +454,5 @@ pub(super) fn identity(id: NodeId, revoked_at: Option<Timestamp>) -> IdentityRec
             START,
             START.after(DurationMs::secs(1 << 24)),
         )
-    }
-}
-
-fn token(env: &dyn Env, ttl: DurationMs) -> TokenRecord {
-    TokenRecord {
-        id: env.token_id(),
-        role: Role::Agent,
-        secret_sha256: String::new(),
-        created_at: env.now(),
-        expires_at: env.now().after(ttl),
-        user: None,
-        single_use: true,
-        used_by: None,
-        retry_sha256: None,
     }
 }

@@ -2,18 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_env::{Env, FreshIds};
 use gantry_leader::tasks::machines::{Call, Reply};
+use gantry_model::object::{Role, TokenRecord};
 use gantry_model::{DurationMs, MilliCpu, NodeId, TokenId};
+use serde::{Deserialize, Serialize};
 
 use crate::rng::Rng;
 
 /// A machine of another owner in the same account.
-pub(super) const FOREIGN: &str = "workers-00000000-0000000000001";
+pub(crate) const FOREIGN: &str = "workers-00000000-0000000000001";
 
 /// The ways in which the provider misbehaves.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fault {
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Fault {
+    /// Its list fails.
     ListFails,
+    /// Its list succeeds, without any machine.
     ListIsEmpty,
     /// Creations and deletions fail without an effect.
     Refuses,
@@ -24,7 +30,7 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    pub(super) const ALL: [Self; 5] = [
+    pub(crate) const ALL: [Self; 5] = [
         Self::ListFails,
         Self::ListIsEmpty,
         Self::Refuses,
@@ -35,18 +41,32 @@ impl Fault {
 
 /// One virtual machine.
 #[derive(Debug, Clone)]
-pub(super) struct Instance {
-    pub(super) token: TokenId,
-    pub(super) cpu: MilliCpu,
+pub(crate) struct Instance {
+    pub(crate) token: TokenId,
+    pub(crate) cpu: MilliCpu,
     /// When its agent starts, if it does.
-    pub(super) boots_at: Option<DurationMs>,
+    pub(crate) boots_at: Option<DurationMs>,
     /// The ID in its certificate.
-    pub(super) identity: Option<NodeId>,
+    pub(crate) identity: Option<NodeId>,
     /// It has a standalone container, of which the state knows nothing.
-    pub(super) has_data: bool,
-    pub(super) is_cut_off: bool,
+    pub(crate) has_data: bool,
+    pub(crate) is_cut_off: bool,
     /// Its agent has learnt that its identity is revoked. Like the real one, it never uses that again, even after a restore.
-    pub(super) is_rejected: bool,
+    pub(crate) is_rejected: bool,
+}
+
+impl Instance {
+    pub(crate) const fn new(token: TokenId, cpu: MilliCpu) -> Self {
+        Self {
+            token,
+            cpu,
+            boots_at: None,
+            identity: None,
+            has_data: false,
+            is_cut_off: false,
+            is_rejected: false,
+        }
+    }
 }
 
 /// A creation or, without an instance, a deletion that is yet to take effect.
@@ -59,20 +79,20 @@ struct Effect {
 
 /// The provider's account.
 #[derive(Debug, Default)]
-pub(super) struct Cloud {
-    pub(super) instances: BTreeMap<String, Instance>,
-    pub(super) fault: Option<Fault>,
+pub(crate) struct Cloud {
+    pub(crate) instances: BTreeMap<String, Instance>,
+    pub(crate) fault: Option<Fault>,
     /// How many machines it has ever started.
-    pub(super) created: usize,
+    pub(crate) created: usize,
     /// The machines that were deleted behind the cluster's back. A creation that has timed out can still start one again, with an empty disk.
-    pub(super) destroyed: BTreeSet<String>,
+    pub(crate) destroyed: BTreeSet<String>,
     /// The replies on their way to the leader, each with the time of its arrival.
-    pub(super) replies: Vec<(DurationMs, Call, Reply)>,
+    pub(crate) replies: Vec<(DurationMs, Call, Reply)>,
     effects: Vec<Effect>,
 }
 
 impl Cloud {
-    pub(super) fn list(&mut self, call: Call, now: DurationMs, rng: &mut Rng) {
+    pub(crate) fn list(&mut self, call: Call, now: DurationMs, rng: &mut Rng) {
         let reply = match self.fault {
             Some(Fault::ListFails) => Reply::Failed("unauthorized".to_string()),
             Some(Fault::ListIsEmpty) => Reply::Done(Vec::new()),
@@ -84,7 +104,7 @@ impl Cloud {
     }
 
     /// Starts to create a machine or, without an instance, to delete one.
-    pub(super) fn change(
+    pub(crate) fn change(
         &mut self,
         call: Call,
         (name, mut instance): (String, Option<Instance>),
@@ -115,8 +135,13 @@ impl Cloud {
         self.effects.push(Effect { at, name, instance });
     }
 
+    /// Returns whether a creation or a deletion is yet to take effect.
+    pub(crate) const fn is_busy(&self) -> bool {
+        !self.effects.is_empty()
+    }
+
     /// Applies the effects that are due, and returns the machines that they delete.
-    pub(super) fn advance(&mut self, now: DurationMs) -> Vec<(String, Instance)> {
+    pub(crate) fn advance(&mut self, now: DurationMs) -> Vec<(String, Instance)> {
         let mut deleted = Vec::new();
         for Effect { name, instance, .. } in self.effects.extract_if(.., |effect| effect.at <= now) {
             match instance {
@@ -129,5 +154,20 @@ impl Cloud {
             }
         }
         deleted
+    }
+}
+
+/// Returns a single-use token for the agent of a machine.
+pub(crate) fn join_token(env: &dyn Env, ttl: DurationMs) -> TokenRecord {
+    TokenRecord {
+        id: env.token_id(),
+        role: Role::Agent,
+        secret_sha256: String::new(),
+        created_at: env.now(),
+        expires_at: env.now().after(ttl),
+        user: None,
+        single_use: true,
+        used_by: None,
+        retry_sha256: None,
     }
 }

@@ -7,11 +7,11 @@ use gantry_model::csi::{CsiAttachment, CsiFailure, CsiNodeDriver, CsiPhase, CsiR
 use gantry_model::object::NodeFacts;
 use gantry_model::{ByteSize, DurationMs, MilliCpu, NodeId, Uid};
 
-use super::project::{DRIVER, volume_id};
+use super::csi_project::{DRIVER, volume_id};
 
 /// What a machine can do.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Power {
+pub(crate) enum Power {
     #[default]
     On,
     /// It reaches the storage, but no server.
@@ -22,25 +22,25 @@ pub(super) enum Power {
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Machine {
-    pub(super) power: Power,
-    pub(super) lease_deadline: DurationMs,
+pub(crate) struct Machine {
+    pub(crate) power: Power,
+    pub(crate) lease_deadline: DurationMs,
     /// Whether the storage has attached the disk.
-    pub(super) has_disk: bool,
+    pub(crate) has_disk: bool,
     /// Whether it has a mount through which writes reach the disk.
-    pub(super) can_write: bool,
+    pub(crate) can_write: bool,
     /// Whether `NodeUnstageVolume` does not return.
-    pub(super) is_unstage_stuck: bool,
+    pub(crate) is_unstage_stuck: bool,
     /// The attachment for which the volume may be staged. It survives a power cut.
-    pub(super) journal: Option<Uid>,
+    pub(crate) journal: Option<Uid>,
     /// The attachment in the last assignment that it has received.
-    pub(super) assigned: Option<CsiAttachment>,
+    pub(crate) assigned: Option<CsiAttachment>,
     has_stage_failed: bool,
 }
 
 impl Machine {
     /// Stages the volume if the assignment allows that.
-    pub(super) fn stage(&mut self) {
+    pub(crate) fn stage(&mut self) {
         let Some(attachment) = self
             .assigned
             .as_ref()
@@ -57,7 +57,7 @@ impl Machine {
         self.has_stage_failed = !self.can_write;
     }
 
-    pub(super) fn unstage(&mut self) {
+    pub(crate) fn unstage(&mut self) {
         if !self.is_unstage_stuck {
             self.journal = None;
             self.can_write = false;
@@ -65,11 +65,10 @@ impl Machine {
         }
     }
 
-    /// Returns what its agent reports.
-    pub(super) fn info(&self, id: NodeId) -> NodeInfo {
-        let name = format!("n{}", { id.0 });
+    /// Returns what the agent of the node with this name reports about its driver and the volume.
+    pub(crate) fn report(&self, name: &str) -> CsiReport {
         let driver = CsiNodeDriver {
-            node_id: name.clone(),
+            node_id: name.to_string(),
             ..CsiNodeDriver::default()
         };
         let volume = self.journal.map(|_| CsiVolumeReport {
@@ -84,19 +83,24 @@ impl Machine {
             .assigned
             .iter()
             .filter(|attachment| attachment.phase == CsiPhase::Releasing && self.journal.is_none());
-        let report = CsiReport {
+        CsiReport {
             drivers: [(DRIVER.to_string(), driver)].into(),
             volumes: Vec::from_iter(volume),
             released: BTreeSet::from_iter(released.map(|attachment| attachment.uid)),
             ..CsiReport::default()
-        };
+        }
+    }
+
+    /// Returns what its agent reports.
+    pub(crate) fn info(&self, id: NodeId) -> NodeInfo {
+        let name = format!("n{}", { id.0 });
         let facts = NodeFacts {
             os: "linux".to_string(),
             arch: "amd64".to_string(),
             cpu: MilliCpu::cores(2),
             memory: ByteSize::mib(8192),
             fences: true,
-            csi: report.into(),
+            csi: self.report(&name).into(),
             ..NodeFacts::default()
         };
         NodeInfo {

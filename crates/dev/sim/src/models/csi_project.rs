@@ -8,20 +8,18 @@ use gantry_model::{ByteSize, Bytes64, Name};
 use gantry_state::{Op, State};
 use serde::Serialize;
 
-use crate::data::project::IMAGE;
-
-pub(super) const DRIVER: &str = "disks";
+pub(crate) const DRIVER: &str = "disks";
 
 /// What the service and its driver declare.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Setup {
-    pub(super) is_leased: bool,
-    pub(super) detach_fences: bool,
-    pub(super) skips_attach: bool,
+pub(crate) struct Setup {
+    pub(crate) is_leased: bool,
+    pub(crate) detach_fences: bool,
+    pub(crate) skips_attach: bool,
 }
 
 impl Setup {
-    pub(super) fn driver(self) -> Op {
+    pub(crate) fn driver(self) -> Op {
         let settings = CsiDriver {
             detach_fences: self.detach_fences,
             skips_attach: self.skips_attach,
@@ -30,9 +28,9 @@ impl Setup {
         document(State::csi_driver_key(DRIVER), &settings)
     }
 
-    pub(super) fn manifest(self, replicas: u32) -> Application {
+    pub(crate) fn service(self, image: &str, replicas: u32) -> ServiceSpec {
         let container = ContainerSpec {
-            image: IMAGE.to_string(),
+            image: image.to_string(),
             mounts: vec![Mount {
                 target: "/data".to_string(),
                 read_only: false,
@@ -50,9 +48,13 @@ impl Setup {
             ..ServiceSpec::default()
         };
         spec.placement.attached_volumes.push(volume_of("shop", "data"));
+        spec
+    }
+
+    pub(crate) fn manifest(self, image: &str, replicas: u32) -> Application {
         Application {
             namespace: name("shop"),
-            services: [(name("db"), spec)].into_iter().collect(),
+            services: [(name("db"), self.service(image, replicas))].into_iter().collect(),
             networks: Default::default(),
             volumes: Default::default(),
             configs: Default::default(),
@@ -63,14 +65,19 @@ impl Setup {
     }
 }
 
-pub(super) fn volume_id() -> CsiVolumeId {
+/// Returns the keys of the driver and of the claim.
+pub(crate) fn keys() -> [ResourceKey; 2] {
+    [State::csi_driver_key(DRIVER), claim_key("shop", "data")]
+}
+
+pub(crate) fn volume_id() -> CsiVolumeId {
     CsiVolumeId {
         driver: DRIVER.to_string(),
         handle: "disk-1".to_string(),
     }
 }
 
-pub(super) fn claim(expand_to: Option<ByteSize>) -> Op {
+pub(crate) fn claim(expand_to: Option<ByteSize>) -> Op {
     let volume = CsiVolume {
         id: volume_id(),
         name: "pv-1".to_string(),

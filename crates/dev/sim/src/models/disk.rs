@@ -1,39 +1,43 @@
 //! A node's directory of volumes. It follows the agent's `MoveStore` and its deletion path, with lists of writes in place of files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_env::Env;
 use gantry_model::volume_copy::{CopyKind, Lineage, VolumeCopy};
 use gantry_model::volume_move::{CopyState, MoveReport, Origin, ReplacedCopy, Transfer};
 use gantry_model::{MoveId, Timestamp, Uid};
 
-use super::oracle::Contents;
+/// An acknowledged write to one volume.
+pub(crate) type WriteId = usize;
+
+/// The writes in a copy.
+pub(crate) type Contents = BTreeSet<WriteId>;
 
 /// The directory of a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Directory {
-    pub(super) copy: VolumeCopy,
+pub(crate) struct Directory {
+    pub(crate) copy: VolumeCopy,
     /// When a replica last started on it.
-    pub(super) used_at: Timestamp,
-    pub(super) contents: Contents,
+    pub(crate) used_at: Timestamp,
+    pub(crate) contents: Contents,
 }
 
 /// Directories by name.
-pub(super) type Directories = BTreeMap<String, Directory>;
+pub(crate) type Directories = BTreeMap<String, Directory>;
 
 /// The record of a move, with its complete copies.
 #[derive(Debug, Clone)]
-pub(super) struct MoveRecord {
-    pub(super) transfer: Transfer,
-    pub(super) state: CopyState,
-    pub(super) complete: Directories,
+pub(crate) struct MoveRecord {
+    pub(crate) transfer: Transfer,
+    pub(crate) state: CopyState,
+    pub(crate) complete: Directories,
     /// When a standby copy or a restore was completed.
-    pub(super) taken_at: Option<Timestamp>,
+    pub(crate) taken_at: Option<Timestamp>,
 }
 
 /// A change of a disk that the checks must see.
 #[derive(Debug)]
-pub(super) enum Effect {
+pub(crate) enum Effect {
     /// A complete copy has left the disk.
     Purged(Directory),
     /// A move has made a copy the volume.
@@ -42,7 +46,7 @@ pub(super) enum Effect {
 
 /// Why an action has not succeeded.
 #[derive(Debug)]
-pub(super) enum Halt {
+pub(crate) enum Halt {
     /// It waits for another node, or for replicas to stop.
     Waiting,
     /// It has failed, and is repeated.
@@ -53,16 +57,16 @@ pub(super) enum Halt {
 
 /// The copies and the records of moves on one disk.
 #[derive(Debug, Default)]
-pub(super) struct Disk {
-    pub(super) copies: Directories,
-    pub(super) moves: BTreeMap<MoveId, MoveRecord>,
-    pub(super) effects: Vec<Effect>,
+pub(crate) struct Disk {
+    pub(crate) copies: Directories,
+    pub(crate) moves: BTreeMap<MoveId, MoveRecord>,
+    pub(crate) effects: Vec<Effect>,
     /// Number of writes of actions after which the agent crashes.
-    pub(super) crash_after: Option<u64>,
+    pub(crate) crash_after: Option<u64>,
 }
 
 impl Directory {
-    pub(super) fn new(volume: &str, env: &dyn Env) -> Self {
+    pub(crate) fn new(volume: &str, env: &dyn Env) -> Self {
         Self {
             copy: VolumeCopy {
                 volume: volume.to_string(),
@@ -76,7 +80,7 @@ impl Directory {
         }
     }
 
-    pub(super) fn fork(&mut self, env: &dyn Env) {
+    pub(crate) fn fork(&mut self, env: &dyn Env) {
         self.copy.lineage = self.copy.lineage.fork(Uid(env.random_u64()));
     }
 
@@ -93,14 +97,50 @@ impl Directory {
 }
 
 impl Disk {
-    pub(super) fn raise_checkpoints(&mut self, transfer: &Transfer) {
+    pub(crate) fn raise_checkpoints(&mut self, transfer: &Transfer) {
         for (_, directory) in self.copies.iter_mut().filter(|(name, _)| transfer.includes(name)) {
             directory.copy.lineage.checkpoint += 1;
         }
     }
 
+    /// Creates a volume unless it exists, and records that the service `NAMESPACE/SERVICE` starts on it.
+    pub(crate) fn mount(&mut self, volume: &str, user: String, env: &dyn Env) {
+        let directory = self.copies.entry(volume.to_string());
+        let directory = directory.or_insert_with(|| Directory::new(volume, env));
+        directory.copy.user = user;
+        directory.used_at = env.now();
+    }
+
+    /// Returns the volumes that the source of a transfer sends.
+    pub(crate) fn volumes_of(&self, transfer: &Transfer) -> Directories {
+        let own = self.copies.iter().filter(|(name, _)| transfer.includes(name));
+        own.map(|(name, directory)| (name.clone(), directory.clone())).collect()
+    }
+
+    /// Returns the complete copies that the target of a transfer has received.
+    pub(crate) fn complete_copies(&self, transfer: &Transfer) -> Directories {
+        let record = self.moves.get(&transfer.id);
+        record.map(|record| record.complete.clone()).unwrap_or_default()
+    }
+
+    /// A source raises its checkpoints whenever it freezes for a standby copy. Here that happens only if the `complete` copies would get
+    /// other writes, so that the cluster can come to rest.
+    pub(crate) fn freeze_for_standby(&mut self, transfer: &Transfer, complete: &Directories) {
+        if lacks_data_of(&self.volumes_of(transfer), complete, transfer) {
+            return;
+        }
+        for (name, directory) in self.copies.iter_mut().filter(|(name, _)| transfer.includes(name)) {
+            if complete
+                .get(name)
+                .is_none_or(|copy| copy.contents != directory.contents)
+            {
+                directory.copy.lineage.checkpoint += 1;
+            }
+        }
+    }
+
     /// Iterates over all complete copies, apart from downloaded snapshots.
-    pub(super) fn directories(&self) -> impl Iterator<Item = &Directory> {
+    pub(crate) fn directories(&self) -> impl Iterator<Item = &Directory> {
         let moves = self
             .moves
             .values()
@@ -111,7 +151,7 @@ impl Disk {
     }
 
     /// Returns the copies that the node reports.
-    pub(super) fn list(&self) -> BTreeMap<String, VolumeCopy> {
+    pub(crate) fn list(&self) -> BTreeMap<String, VolumeCopy> {
         let mut all = BTreeMap::new();
         for (id, record) in self
             .moves
@@ -136,7 +176,7 @@ impl Disk {
     }
 
     /// Returns the reports that the agent starts with.
-    pub(super) fn load(&self) -> BTreeMap<MoveId, MoveReport> {
+    pub(crate) fn load(&self) -> BTreeMap<MoveId, MoveReport> {
         let report = |record: &MoveRecord| {
             let is_synced = record.state == CopyState::Copying && record.taken_at.is_some();
             let state = if is_synced { CopyState::Synced } else { record.state };
@@ -149,7 +189,7 @@ impl Disk {
     }
 
     /// Returns the names of the transfer's volumes that exist.
-    pub(super) fn existing(&self, transfer: &Transfer) -> Vec<String> {
+    pub(crate) fn existing(&self, transfer: &Transfer) -> Vec<String> {
         self.copies
             .keys()
             .filter(|name| transfer.includes(name))
@@ -175,13 +215,13 @@ impl Disk {
         })
     }
 
-    pub(super) fn save(&mut self, transfer: &Transfer, state: CopyState) -> Result<(), Halt> {
+    pub(crate) fn save(&mut self, transfer: &Transfer, state: CopyState) -> Result<(), Halt> {
         self.record(transfer).state = state;
         self.flush()
     }
 
     /// Replaces the complete copies of a move.
-    pub(super) fn publish(&mut self, transfer: &Transfer, mut copies: Directories, now: Timestamp) {
+    pub(crate) fn publish(&mut self, transfer: &Transfer, mut copies: Directories, now: Timestamp) {
         for directory in copies.values_mut() {
             directory.copy.at = now;
             directory.used_at = now;
@@ -195,13 +235,13 @@ impl Disk {
     }
 
     /// Removes the complete copies of a move, as only an injected bug does.
-    pub(super) fn discard(&mut self, transfer: &Transfer) {
+    pub(crate) fn discard(&mut self, transfer: &Transfer) {
         let complete = std::mem::take(&mut self.record(transfer).complete);
         self.effects.extend(complete.into_values().map(Effect::Purged));
     }
 
     /// Ends the record of a move, and keeps its complete copies of the source.
-    pub(super) fn forget(&mut self, transfer: &Transfer, env: &dyn Env) -> Result<(), Halt> {
+    pub(crate) fn forget(&mut self, transfer: &Transfer, env: &dyn Env) -> Result<(), Halt> {
         let Some(record) = self.moves.remove(&transfer.id) else {
             return Ok(());
         };
@@ -216,7 +256,7 @@ impl Disk {
         self.flush()
     }
 
-    pub(super) fn unseal(&mut self, transfer: &Transfer, env: &dyn Env) -> Result<(), Halt> {
+    pub(crate) fn unseal(&mut self, transfer: &Transfer, env: &dyn Env) -> Result<(), Halt> {
         let own = self.copies.iter_mut().filter(|(name, _)| transfer.includes(name));
         own.for_each(|(_, directory)| directory.fork(env));
         self.flush()?;
@@ -224,7 +264,7 @@ impl Disk {
     }
 
     /// Turns the sealed volumes into old copies.
-    pub(super) fn retire(&mut self, transfer: &Transfer, env: &dyn Env) -> Result<(), Halt> {
+    pub(crate) fn retire(&mut self, transfer: &Transfer, env: &dyn Env) -> Result<(), Halt> {
         for volume in self.existing(transfer) {
             self.keep_as_old_copy(transfer, &volume, env);
             self.flush()?;
@@ -259,7 +299,7 @@ impl Disk {
     }
 
     /// Advances the lineages of the complete or the adopted copies, and gives them their names.
-    pub(super) fn activate(
+    pub(crate) fn activate(
         &mut self,
         transfer: &Transfer,
         replaced: &[ReplacedCopy],
@@ -293,13 +333,13 @@ impl Disk {
     }
 
     /// Retires a volume as a deleted copy, and returns the name of that.
-    pub(super) fn delete(&mut self, volume: &str, env: &dyn Env) -> Option<String> {
+    pub(crate) fn delete(&mut self, volume: &str, env: &dyn Env) -> Option<String> {
         let directory = self.copies.remove(volume)?;
         Some(self.insert(directory, CopyKind::Deleted, MoveId(env.random_u64()), env.now()))
     }
 
     /// Gives a retired copy the name of its volume.
-    pub(super) fn undelete(&mut self, name: &str, env: &dyn Env) {
+    pub(crate) fn undelete(&mut self, name: &str, env: &dyn Env) {
         if let Some(mut directory) = self.copies.remove(name) {
             if directory.copy.kind != CopyKind::Deleted {
                 directory.copy.lineage = directory.copy.undeleted_lineage(Uid(env.random_u64()));
@@ -309,7 +349,18 @@ impl Disk {
         }
     }
 
-    pub(super) fn purge(&mut self, name: &str) {
+    pub(crate) fn purge(&mut self, name: &str) {
         self.effects.extend(self.copies.remove(name).map(Effect::Purged));
     }
+}
+
+/// Returns whether a copy of the `offered` volumes would lack data that the `complete` copy has.
+pub(crate) fn lacks_data_of(offered: &Directories, complete: &Directories, transfer: &Transfer) -> bool {
+    complete.iter().any(|(name, own)| {
+        let own = &own.copy.lineage;
+        match offered.get(name).map(|directory| &directory.copy.lineage) {
+            Some(offered) if offered.uid == own.uid => !offered.includes(own),
+            Some(_) | None => transfer.names.contains(name),
+        }
+    })
 }

@@ -11,21 +11,21 @@ use gantry_model::volume_move::{
 };
 use gantry_model::{ByteSize, MoveId, NodeId, Timestamp};
 
-use super::disk::{Directories, Disk, Halt};
+use super::disk::{Directories, Disk, Halt, lacks_data_of};
 
 /// The state of an agent.
 #[derive(Debug, Default)]
-pub(super) struct Agent {
+pub(crate) struct Agent {
     /// The moves as last received.
-    pub(super) assigned: Option<Vec<MoveAssignment>>,
+    pub(crate) assigned: Option<Vec<MoveAssignment>>,
     /// The downloads of the restores that the leader has prepared.
-    pub(super) snapshots: BTreeMap<MoveId, Directories>,
+    pub(crate) snapshots: BTreeMap<MoveId, Directories>,
     /// The named volumes as reported.
-    pub(super) volumes: BTreeMap<String, Timestamp>,
+    pub(crate) volumes: BTreeMap<String, Timestamp>,
     /// The copies as last listed.
-    pub(super) copies: BTreeMap<String, VolumeCopy>,
+    pub(crate) copies: BTreeMap<String, VolumeCopy>,
     /// The copies as last measured.
-    pub(super) measured: BTreeSet<String>,
+    pub(crate) measured: BTreeSet<String>,
     reports: BTreeMap<MoveId, MoveReport>,
     /// The transfers whose names are reserved.
     reserved: BTreeMap<MoveId, Transfer>,
@@ -33,17 +33,17 @@ pub(super) struct Agent {
 }
 
 /// What an action depends on, apart from its agent.
-pub(super) struct Surroundings<'a> {
-    pub(super) disk: &'a mut Disk,
-    pub(super) env: &'a dyn Env,
+pub(crate) struct Surroundings<'a> {
+    pub(crate) disk: &'a mut Disk,
+    pub(crate) env: &'a dyn Env,
     /// The volumes of the replicas that have not terminated.
-    pub(super) mounted: Vec<String>,
+    pub(crate) mounted: Vec<String>,
     /// The volumes of the source, if it serves them now.
-    pub(super) served: Option<Directories>,
+    pub(crate) served: Option<Directories>,
 }
 
 impl Agent {
-    pub(super) fn start(disk: &Disk) -> Self {
+    pub(crate) fn start(disk: &Disk) -> Self {
         let mut agent = Self::default();
         agent.refresh(disk, |_| true);
         for report in disk.load().into_values() {
@@ -53,7 +53,7 @@ impl Agent {
         agent
     }
 
-    pub(super) fn facts(&self) -> NodeFacts {
+    pub(crate) fn facts(&self) -> NodeFacts {
         NodeFacts {
             os: "linux".to_string(),
             arch: "amd64".to_string(),
@@ -67,7 +67,7 @@ impl Agent {
     }
 
     /// Lists the copies, and makes the selected volumes agree with the disk.
-    pub(super) fn refresh(&mut self, disk: &Disk, is_selected: impl Fn(&str) -> bool) {
+    pub(crate) fn refresh(&mut self, disk: &Disk, is_selected: impl Fn(&str) -> bool) {
         self.copies = disk.list();
         self.volumes.retain(|name, _| !is_selected(name));
         for (name, directory) in &disk.copies {
@@ -77,16 +77,16 @@ impl Agent {
         }
     }
 
-    pub(super) fn measure(&mut self, disk: &Disk) {
+    pub(crate) fn measure(&mut self, disk: &Disk) {
         self.measured = disk.copies.keys().cloned().collect();
     }
 
-    pub(super) fn is_reserved(&self, name: &str) -> bool {
+    pub(crate) fn is_reserved(&self, name: &str) -> bool {
         let mut reserved = self.reserved.values();
         reserved.any(|transfer| transfer.includes(name) || transfer.adopts(name))
     }
 
-    pub(super) fn is_adopting(&self, name: &str) -> bool {
+    pub(crate) fn is_adopting(&self, name: &str) -> bool {
         self.reports.values().any(|report| report.transfer.adopts(name))
     }
 
@@ -102,7 +102,7 @@ impl Agent {
     }
 
     /// Returns the next action of each move, and cancels the replications that are no longer assigned.
-    pub(super) fn actions(&mut self, node: NodeId) -> Vec<(Transfer, MoveAction)> {
+    pub(crate) fn actions(&mut self, node: NodeId) -> Vec<(Transfer, MoveAction)> {
         let Some(assigned) = &self.assigned else {
             return Vec::new();
         };
@@ -125,7 +125,7 @@ impl Agent {
     }
 
     /// Returns whether this agent, as the source, serves the pass that `action` needs.
-    pub(super) fn serves(&self, id: MoveId, action: MoveAction) -> bool {
+    pub(crate) fn serves(&self, id: MoveId, action: MoveAction) -> bool {
         let phase = self.assignment(id).map(|assignment| assignment.phase);
         let state = self.state(id);
         let is_offered = matches!(state, Some(CopyState::Offered | CopyState::Sealed));
@@ -136,7 +136,7 @@ impl Agent {
     }
 
     /// Returns the standby copies of this node's volumes, including those whose promotion can still fail.
-    pub(super) fn outgoing_standbys(&self, node: NodeId) -> Vec<Transfer> {
+    pub(crate) fn outgoing_standbys(&self, node: NodeId) -> Vec<Transfer> {
         let assigned = self.assigned.iter().flatten();
         assigned
             .filter(|assignment| assignment.phase == MovePhase::Standby || assignment.phase.is_cancellable())
@@ -145,13 +145,13 @@ impl Agent {
             .collect()
     }
 
-    pub(super) fn report_planned_stop(&mut self, transfer: Transfer, last_copy: Option<Timestamp>) {
+    pub(crate) fn report_planned_stop(&mut self, transfer: Transfer, last_copy: Option<Timestamp>) {
         self.reports
             .insert(transfer.id, MoveReport::planned_stop(transfer, last_copy));
     }
 
     /// Learns that the source of a standby copy stops. Returns the phase of that move, unless it is not assigned.
-    pub(super) fn receive_announcement(&mut self, id: MoveId) -> Option<MovePhase> {
+    pub(crate) fn receive_announcement(&mut self, id: MoveId) -> Option<MovePhase> {
         let phase = self.assignment(id)?.phase;
         if let Some(report) = self.reports.get_mut(&id) {
             report.set_follows_source(false);
@@ -160,12 +160,12 @@ impl Agent {
     }
 
     /// Returns the time of the standby copy, if it is later than every announced stop of its source.
-    pub(super) fn followed_copy(&self, id: MoveId) -> Option<Timestamp> {
+    pub(crate) fn followed_copy(&self, id: MoveId) -> Option<Timestamp> {
         self.reports.get(&id).filter(|report| report.follows_source())?.taken_at
     }
 
     /// Performs an action and reports its result.
-    pub(super) fn perform(
+    pub(crate) fn perform(
         &mut self,
         transfer: &Transfer,
         action: MoveAction,
@@ -215,7 +215,7 @@ impl Agent {
     }
 
     /// Reports that an action has failed.
-    pub(super) fn fail(&mut self, transfer: &Transfer, action: MoveAction, reason: String) {
+    pub(crate) fn fail(&mut self, transfer: &Transfer, action: MoveAction, reason: String) {
         let state = match action == MoveAction::Seal && transfer.is_failover() {
             true => CopyState::Offered,
             false => self.state(transfer.id).unwrap_or(CopyState::Idle),
@@ -334,17 +334,6 @@ impl Agent {
         self.reserved
             .extend(is_reserved.then(|| (transfer.id, transfer.clone())));
     }
-}
-
-/// Returns whether a copy of the `offered` volumes would lack data that the `complete` copy has.
-pub(super) fn lacks_data_of(offered: &Directories, complete: &Directories, transfer: &Transfer) -> bool {
-    complete.iter().any(|(name, own)| {
-        let own = &own.copy.lineage;
-        match offered.get(name).map(|directory| &directory.copy.lineage) {
-            Some(offered) if offered.uid == own.uid => !offered.includes(own),
-            Some(_) | None => transfer.names.contains(name),
-        }
-    })
 }
 
 fn is_same(first: &Directories, other: &Directories) -> bool {

@@ -1,27 +1,36 @@
-//! Scripts whose services sleep. Their clients are in `world::node::clients`.
+//! Services that follow their demand. Their clients are in `world::node::clients`, and their load in `world::node::usage`.
 
-use gantry_model::DurationMs;
+use gantry_model::spec::{Autoscale, ScaleTarget};
+use gantry_model::{DurationMs, MilliCpu};
 
-use super::{Script, ScriptAction};
+use super::Step;
+use super::features::applied_specs;
 use crate::rng::Rng;
 use crate::specs;
 
-impl Script {
-    /// Generates the native script with services that sleep after a few seconds, as far as their specs allow that.
-    #[must_use]
-    pub fn with_sleep(seed: u64) -> Self {
-        let mut script = Self::native(seed);
-        let mut rng = Rng::new(seed ^ 0x51EE);
-        for step in &mut script.steps {
-            let ScriptAction::Apply { service, spec } = &mut step.action else {
-                continue;
-            };
-            let mut sleeping = spec.clone();
-            sleeping.demand.sleep_after = Some(DurationMs(rng.between(1_000, 3_000)));
-            if specs::NAMES.contains(&service.as_str()) && sleeping.validate().is_ok() {
-                *spec = sleeping;
-            }
+/// Has services sleep after a few seconds, as far as their specs allow that: all random ones, and half of the others.
+pub(super) fn add_sleep(steps: &mut [Step], rng: &mut Rng) {
+    for (service, spec) in applied_specs(steps) {
+        let mut sleeping = spec.clone();
+        sleeping.demand.sleep_after = Some(DurationMs(rng.between(1_000, 3_000)));
+        let is_chosen = specs::NAMES.contains(&service) || (specs::LASTING.contains(&service) && rng.one_in(2));
+        if is_chosen && sleeping.validate().is_ok() {
+            *spec = sleeping;
         }
-        script
+    }
+}
+
+/// Scales the worker by its load, and in some runs the service of the pool, so that its load adds and deletes machines.
+pub(super) fn add_autoscaling(steps: &mut [Step], rng: &mut Rng) {
+    for (service, spec) in applied_specs(steps) {
+        if service == specs::WORKER || (service == specs::BURST && rng.one_in(2)) {
+            spec.autoscale = Some(Box::new(Autoscale {
+                min: 1,
+                max: rng.between(3, 6) as u32,
+                cpu: Some(ScaleTarget::Each(MilliCpu(100))),
+                scale_down_after: Some(DurationMs::secs(rng.between(5, 15))),
+                ..Autoscale::default()
+            }));
+        }
     }
 }

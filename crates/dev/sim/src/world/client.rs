@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use gantry_env::{Env, Seeded};
+use gantry_leader::admission::volume_moves::{self, MoveRequest};
 use gantry_leader::admission::{self, DeleteScope, RolloutAction, ServiceEdit};
 use gantry_leader::{NodeInfo, register};
 use gantry_linearizable::Call;
@@ -13,13 +14,15 @@ use gantry_model::object::{
 };
 use gantry_model::resource::{LabelSelector, Resource};
 use gantry_model::spec::{Application, Rebalance, ServiceSpec};
-use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode, MilliCpu, Name, Timestamp};
+use gantry_model::{ApiError, DurationMs, ErrorCode, MoveId, Name, NodeId, Timestamp};
 use gantry_state::{Key, Op, Outcome, Precondition, State, Transaction};
 
 use crate::bugs::InjectedBug;
 use crate::kubernetes::{Request, api};
-use crate::script::{Host, SERVERS, Script, ScriptAction, node_labels};
+use crate::models::csi_project;
+use crate::script::{Feature, Host, SERVERS, Script, ScriptAction, node_labels};
 use crate::specs;
+use crate::world::attacher::waiting_attachment;
 use crate::world::raft::Origin;
 use crate::world::{Event, TaskId, World};
 
@@ -48,6 +51,8 @@ pub enum TaskRequest {
     RepairObject(Request),
     /// One step of the garbage collectors.
     Collect,
+    /// One call of the CSI attacher.
+    Attach,
 }
 
 /// A pending request.
@@ -108,18 +113,32 @@ impl World {
         if leader.collected == machine.state.revision() {
             return;
         }
-        if api::collect(&machine.state, &env).ops.is_empty() {
+        if collect(&machine.state, &env, &self.script).ops.is_empty() {
             leader.collected = machine.state.revision();
         } else {
             self.begin_task(TaskRequest::Collect, None, self.now, None);
         }
     }
 
-    /// Starts to store an agent's reports about images, if they differ from those of the server that has received its heartbeat.
-    pub(crate) fn report_images(&mut self, (node, incarnation): (usize, u32), server: usize) {
+    /// Starts a call of the CSI attacher if an attachment waits for one, and none is in progress.
+    pub(crate) fn attach_volumes(&mut self, server: usize) {
+        let machine = &self.servers[server];
+        let is_waiting = machine.leader.is_some() && waiting_attachment(&machine.state).is_some();
+        let mut tasks = self.tasks.values();
+        if is_waiting && !tasks.any(|task| matches!(task.request, TaskRequest::Attach)) {
+            self.begin_task(TaskRequest::Attach, None, self.now, None);
+        }
+    }
+
+    /// Starts to store an agent's reports about images and volumes, if they differ from those of the server that has received its heartbeat.
+    pub(crate) fn report_facts(&mut self, (node, incarnation): (usize, u32), server: usize) {
         let machine = &self.nodes[node];
-        let stored = self.servers[server].state.node(machine.id);
-        if stored.is_some_and(|stored| stored.facts.prepared_images != machine.prepared_images()) {
+        let Some(stored) = self.servers[server].state.node(machine.id) else {
+            return;
+        };
+        if stored.facts.prepared_images != machine.prepared_images()
+            || machine.has_storage_news(&stored.facts, &self.script)
+        {
             self.begin_task(TaskRequest::UpdateFacts(node, incarnation), None, self.now, None);
         }
     }
@@ -268,7 +287,8 @@ impl World {
             | TaskRequest::UpdateFacts(..)
             | TaskRequest::Repair(_)
             | TaskRequest::RepairObject(_)
-            | TaskRequest::Collect => {}
+            | TaskRequest::Collect
+            | TaskRequest::Attach => {}
         }
     }
 
@@ -290,7 +310,8 @@ impl World {
             }
             TaskRequest::Repair(name) => repair(view, &env, name),
             TaskRequest::RepairObject(request) => api::decide(request, view, &env),
-            TaskRequest::Collect => Ok(api::collect(view, &env)),
+            TaskRequest::Collect => Ok(collect(view, &env, &self.script)),
+            TaskRequest::Attach => Ok(self.call_driver(view, now)),
             TaskRequest::Client(action) => match action {
                 ScriptAction::Availability { node, to } => edit_node(view, now, self.nodes[*node].id, |edited| {
                     edited.availability = match to.as_str() {
@@ -298,8 +319,8 @@ impl World {
                         "pause" => Availability::Pause,
                         _ => Availability::Active,
                     };
-                    // The simulated nodes do not move volumes.
-                    edited.keeps_volumes = edited.availability == Availability::Drain;
+                    edited.keeps_volumes =
+                        edited.availability == Availability::Drain && !self.script.has(Feature::Volumes);
                 }),
                 ScriptAction::Label { node, zone } => edit_node(view, now, self.nodes[*node].id, |edited| {
                     edited.labels.insert("zone".to_string(), zone.clone());
@@ -322,6 +343,7 @@ impl World {
                     edited.labels.insert("register".to_string(), value.to_string());
                 }),
                 ScriptAction::RemoveNode { node } => remove_node(view, now, self.nodes[*node].id),
+                ScriptAction::MoveVolume { choice, node } => move_volume(view, &env, *choice, self.nodes[*node].id),
                 action => client_transaction(action, view, &env),
             },
         }
@@ -340,31 +362,43 @@ impl Task {
     }
 }
 
+/// Returns the next step of the collectors. They do not see the claim and the driver of the CSI volume, which are not complete objects.
+fn collect(state: &State, env: &Seeded, script: &Script) -> Transaction {
+    if !script.has(Feature::Csi) {
+        return api::collect(state, env);
+    }
+    let hidden = csi_project::keys().map(|key| Op::Delete(Key::Resource(key)));
+    let mut view = state.clone();
+    view.apply(state.revision() + 1, 0, &Transaction::new(env.now(), hidden.into()));
+    api::collect(&view, env)
+}
+
 /// Returns the value of a node's register.
-pub(crate) fn register_of(state: &State, node: gantry_model::NodeId) -> Option<u64> {
+pub(crate) fn register_of(state: &State, node: NodeId) -> Option<u64> {
     state.node(node)?.labels.get("register")?.parse().ok()
 }
 
 fn node_info(node: &crate::world::node::Node, script: &Script) -> NodeInfo {
     let number = node.number;
+    let is_fixed = node.pool_name.is_none();
+    let gpus = (0..2).map(|number| format!("{}={number}", specs::GPU));
     NodeInfo {
         id: node.id,
-        name: format!("node{number}"),
+        name: node.name(),
         address: format!("192.0.2.{}:7420", number + 1),
         facts: NodeFacts {
             os: "linux".to_string(),
             arch: "amd64".to_string(),
-            cpu: MilliCpu::cores(4),
-            memory: ByteSize::mib(4096),
-            labels: node_labels(number),
-            devices: Some((0..2).map(|number| format!("{}={number}", specs::GPU)).collect()),
+            cpu: node.size().cpu,
+            memory: node.size().memory,
+            labels: if is_fixed { node_labels(number) } else { BTreeMap::new() },
+            devices: is_fixed.then(|| gpus.collect()),
             fences: true,
             prepares_images: script.prepares_images,
             prepared_images: node.prepared_images(),
             instance: node.boot.to_string(),
             agent_run: node.incarnation.to_string(),
-            volumes: node.volumes.keys().map(|name| (name.clone(), Timestamp(0))).collect(),
-            ..NodeFacts::default()
+            ..node.storage_facts(script)
         },
     }
 }
@@ -451,11 +485,37 @@ fn consolidate(view: &State, now: Timestamp, once: bool, headroom: u32) -> Resul
     Ok(Transaction::new(now, vec![Op::put(cluster)]).requiring(admission::unchanged(view, Key::Cluster)))
 }
 
+fn move_volume(view: &State, env: &Seeded, choice: usize, target: NodeId) -> Result<Transaction, ApiError> {
+    let volumes = Vec::from_iter(view.volumes(""));
+    let Some(position) = choice.checked_rem(volumes.len()) else {
+        return Ok(Transaction::default());
+    };
+    let request = MoveRequest {
+        key: volumes[position].key.clone(),
+        target,
+        rate_limit: None,
+    };
+    let (_, decision) = volume_moves::start(view, env.now(), MoveId(env.random_u64()), &request)?;
+    Ok(decision.transaction)
+}
+
+fn cancel_volume_move(view: &State, now: Timestamp) -> Result<Transaction, ApiError> {
+    match view.volume_moves().find(|record| record.phase.is_cancellable()) {
+        Some(record) => Ok(volume_moves::cancel(view, now, record.id())?.transaction),
+        None => Ok(Transaction::default()),
+    }
+}
+
 fn client_transaction(action: &ScriptAction, view: &State, env: &Seeded) -> Result<Transaction, ApiError> {
     let decision = match action {
         ScriptAction::Apply { service, spec } => return apply(view, env, service, (**spec).clone()),
         ScriptAction::Kubernetes(request) => return api::decide(request, view, env),
         ScriptAction::Consolidate { once, headroom } => return consolidate(view, env.now(), *once, *headroom),
+        ScriptAction::CancelVolumeMove => return cancel_volume_move(view, env.now()),
+        ScriptAction::Promote { volume } => {
+            volume_moves::promote(view, env.now(), MoveId(env.random_u64()), volume, false)
+                .map(|(_, decision)| decision)
+        }
         ScriptAction::Select { frontend, selector } => return select(view, env, frontend, selector),
         ScriptAction::SetSelector {
             service: name,
@@ -498,10 +558,9 @@ fn client_transaction(action: &ScriptAction, view: &State, env: &Seeded) -> Resu
         ScriptAction::Read { .. }
         | ScriptAction::LoseMachine { .. }
         | ScriptAction::Join { .. }
-        | ScriptAction::Fault { .. } => {
-            return Ok(Transaction::default());
-        }
-        ScriptAction::Availability { .. }
+        | ScriptAction::Fault { .. }
+        | ScriptAction::MoveVolume { .. }
+        | ScriptAction::Availability { .. }
         | ScriptAction::Label { .. }
         | ScriptAction::Taint { .. }
         | ScriptAction::Reserve { .. }
@@ -533,7 +592,7 @@ fn repair(view: &State, env: &Seeded, name: &str) -> Result<Transaction, ApiErro
 fn edit_node(
     view: &State,
     now: Timestamp,
-    id: gantry_model::NodeId,
+    id: NodeId,
     edit: impl FnOnce(&mut NodeRecord),
 ) -> Result<Transaction, ApiError> {
     let node = view.node(id);
@@ -551,15 +610,23 @@ fn edit_node(
 }
 
 /// Equivalent to `gantry node rm --force`, which also revokes the agent's identity so that it cannot register again.
-fn remove_node(view: &State, now: Timestamp, id: gantry_model::NodeId) -> Result<Transaction, ApiError> {
-    let key = Key::Node(id);
+fn remove_node(view: &State, now: Timestamp, id: NodeId) -> Result<Transaction, ApiError> {
     if view.node(id).is_none() {
         return Err(ApiError::not_found(format!("node {id}"), "not found"));
     }
+    let mut transaction = Transaction::new(now, Vec::new());
+    add_removal(view, id, &mut transaction);
+    Ok(transaction)
+}
+
+/// Adds the removal of an agent's node, if it has one, and the revocation of its identity.
+pub(super) fn add_removal(view: &State, id: NodeId, transaction: &mut Transaction) {
+    let now = transaction.at;
+    if view.node(id).is_some() {
+        transaction.ops.extend(gantry_reconcile::remove_node(view, id));
+    }
     let mut identity = IdentityRecord::new(Role::Agent, &id.to_string(), "", now, now.after(IDENTITY_LIFETIME));
     identity.revoked_at = Some(now);
-    let mut ops = gantry_reconcile::remove_node(view, id);
-    ops.push(Op::put(identity));
-    let modified = view.modified(&key);
-    Ok(Transaction::new(now, ops).requiring(Precondition::Unchanged { key, modified }))
+    transaction.ops.push(Op::put(identity));
+    transaction.require.push(admission::unchanged(view, Key::Node(id)));
 }

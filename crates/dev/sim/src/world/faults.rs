@@ -3,7 +3,8 @@
 use gantry_model::object::{Availability, NodeStatus};
 
 use crate::kubernetes::{self, Workload};
-use crate::script::{Fault, Host, LATE_NODE, ScriptAction};
+use crate::script::{Fault, Feature, Host, LATE_NODE, ScriptAction};
+use crate::specs;
 use crate::world::client::TaskRequest;
 use crate::world::node::Node;
 use crate::world::{Event, World};
@@ -20,10 +21,16 @@ const OPERATOR_INTERVAL_MS: u64 = 15 * CHECK_INTERVAL_MS;
 const CONVERGENCE_TIMEOUT_MS: u64 = 240_000;
 /// How long the cluster must stay converged without writes.
 const IDLE_MS: u64 = 4_000;
+/// The same with features. It outlasts the delays of sleep, of relief from a lack of memory, of autoscaling and of the machine pool.
+const REST_MS: u64 = 20_000;
+/// The time that features add to the deadline. A provider's call may take effect after 150 s, and its pool then backs off.
+const FEATURES_TIMEOUT_MS: u64 = 180_000;
 
 impl World {
     pub(crate) fn start_fault(&mut self, index: usize, fault: Fault) {
-        if self.healed {
+        // The machine of a pool may not exist yet.
+        let lacks_host = matches!(fault.stopped_host(), Some(Host::Node(node)) if node >= self.nodes.len());
+        if self.healed || lacks_host {
             return;
         }
         self.trace.log(self.now, || format!("fault: {fault:?}"));
@@ -41,7 +48,9 @@ impl World {
             | Fault::Isolate(_)
             | Fault::Loss(_)
             | Fault::Slow(_)
-            | Fault::SlowDisk(..) => {}
+            | Fault::SlowDisk(..)
+            | Fault::MemoryHog(..)
+            | Fault::Provider(_) => {}
         }
         self.faults.insert(index, fault);
     }
@@ -71,7 +80,13 @@ impl World {
             }
             Fault::Skew(server, _) => self.servers[server].skew = 0,
             Fault::Stall(_) => self.resume_servers(),
-            Fault::Cut(..) | Fault::Isolate(_) | Fault::Loss(_) | Fault::Slow(_) | Fault::SlowDisk(..) => {}
+            Fault::Cut(..)
+            | Fault::Isolate(_)
+            | Fault::Loss(_)
+            | Fault::Slow(_)
+            | Fault::SlowDisk(..)
+            | Fault::MemoryHog(..)
+            | Fault::Provider(_) => {}
         }
     }
 
@@ -123,7 +138,8 @@ impl World {
         let long_running = state
             .services()
             .filter(|service| service.owner.is_none() && Workload::of(&service.spec).is_none());
-        let names: Vec<String> = long_running.map(|service| service.name.to_string()).collect();
+        let mut names: Vec<String> = long_running.map(|service| service.name.to_string()).collect();
+        names.retain(|name| !specs::LASTING.contains(&name.as_str()));
         let requests = kubernetes::repairs(state);
         let is_tainted = |node: &&Node| state.node(node.id).is_some_and(|record| !record.taints().is_empty());
         let tainted: Vec<usize> = self.nodes.iter().filter(is_tainted).map(|node| node.number).collect();
@@ -182,26 +198,42 @@ impl World {
             for request in kubernetes::forced_rollback(&self.check.state) {
                 self.run_client_action(ScriptAction::Kubernetes(request));
             }
+            self.promote_orphaned_copies();
         }
+        let (quiet_ms, timeout_ms) = match self.script.features.is_empty() {
+            true => (IDLE_MS, CONVERGENCE_TIMEOUT_MS),
+            false => (REST_MS, CONVERGENCE_TIMEOUT_MS + FEATURES_TIMEOUT_MS),
+        };
         match unconverged {
             None => {
                 let (idle_since, length) = *self.check.idle_since.get_or_insert((self.now, entries));
                 if length != entries {
                     self.check.idle_since = Some((self.now, entries));
-                } else if self.now >= (idle_since + IDLE_MS).max(since + self.script.idle_phase_ms()) {
+                } else if self.now >= (idle_since + quiet_ms).max(since + self.script.idle_phase_ms()) {
                     self.final_checks();
                     self.check.finished = true;
                 }
-                if self.now > since + CONVERGENCE_TIMEOUT_MS {
+                if self.now > since + timeout_ms {
                     self.check
                         .violation(self.now, "idle", "a converged cluster keeps writing".to_string());
                 }
             }
             Some(reason) => {
                 self.check.idle_since = None;
-                if self.now > since + CONVERGENCE_TIMEOUT_MS {
+                if self.now > since + timeout_ms {
                     self.check.violation(self.now, "convergence", reason);
                 }
+            }
+        }
+    }
+
+    /// Does what a volume waits for after the removal of its node, if it has a standby copy.
+    fn promote_orphaned_copies(&mut self) {
+        let state = self.check.state.clone();
+        for record in state.volumes("") {
+            if state.node(record.node).is_none() && state.standby_of(&record.key).is_some() {
+                let volume = record.key.clone();
+                self.run_client_action(ScriptAction::Promote { volume });
             }
         }
     }
@@ -224,13 +256,22 @@ impl World {
             // These jobs are not repaired, so they may have failed.
             let is_final = service.owner.is_some() || Workload::of(&service.spec) == Some(Workload::Job);
             let has_ended = is_final && service.job.ended.is_some();
-            if !has_ended && (!progress.done || progress.failed) {
+            let is_exempt = has_ended || self.check.exceeds_pool(service, &self.provider.pool);
+            if !is_exempt && (!progress.done || progress.failed) {
                 return Some(format!(
                     "{}: {progress:?} {divergence:?}\n{}",
                     service.object(),
                     self.check.describe()
                 ));
             }
+        }
+        if let Some(record) = state.volume_moves().find(|record| record.phase.is_running()) {
+            return Some(format!("a move of volumes does not end: {record:?}"));
+        }
+        if self.script.has(Feature::Pools)
+            && let Some(reason) = self.check.unsettled_pool(&self.provider, &self.nodes)
+        {
+            return Some(reason);
         }
         let newest = self.check.committed();
         for (number, server) in self.servers.iter().enumerate() {

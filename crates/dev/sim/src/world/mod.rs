@@ -2,12 +2,14 @@
 //!
 //! **Invariant:** a run depends only on its script: there is one queue and one RNG, and all maps are ordered.
 
+mod attacher;
 pub mod check;
 pub mod client;
 pub mod disks;
 pub mod faults;
 pub mod net;
 pub mod node;
+pub mod pool;
 pub mod raft;
 pub mod server;
 mod stalls;
@@ -22,11 +24,12 @@ use gantry_state::Outcome;
 
 use crate::bugs::InjectedBug;
 use crate::rng::Rng;
-use crate::script::{Host, NODES, SERVERS, SPARE_NODES, Script, ScriptAction};
+use crate::script::{Feature, Host, NODES, SERVERS, SPARE_NODES, Script, ScriptAction};
 use crate::world::check::Checker;
 use crate::world::client::Task;
 use crate::world::net::{Connection, ConnectionId};
 use crate::world::node::{ContainerKey, Node, WorkerEvent};
+use crate::world::pool::Provider;
 use crate::world::raft::{Log, Message, Proposal, ProposalId};
 use crate::world::server::Server;
 use crate::world::trace::Trace;
@@ -83,6 +86,8 @@ pub enum Event {
     CollectGarbage(usize, u32),
     /// A task makes its next attempt.
     Task(TaskId),
+    /// The provider of the machine pool carries out what is due.
+    ProviderTick,
 }
 
 struct Queued {
@@ -122,6 +127,7 @@ pub struct World {
     queued: u64,
     pub(crate) servers: Vec<Server>,
     pub(crate) nodes: Vec<Node>,
+    pub(crate) provider: Provider,
     pub(crate) connections: BTreeMap<ConnectionId, Connection>,
     pub(crate) proposals: BTreeMap<ProposalId, Proposal>,
     pub(crate) tasks: BTreeMap<TaskId, Task>,
@@ -151,6 +157,7 @@ impl World {
             nodes: (0..NODES + SPARE_NODES)
                 .map(|number| Node::new(number, script.seed))
                 .collect(),
+            provider: Provider::new(script.seed),
             connections: BTreeMap::new(),
             proposals: BTreeMap::new(),
             tasks: BTreeMap::new(),
@@ -179,6 +186,9 @@ impl World {
         for index in 0..self.script.steps.len() {
             let at = self.script.steps[index].at;
             self.schedule(at, Event::Step(index));
+        }
+        if self.script.has(Feature::Pools) {
+            self.provider_tick();
         }
         self.schedule(crate::script::FAULT_PHASE_MS + 1_000, Event::Heal);
     }
@@ -238,6 +248,7 @@ impl World {
             Event::DatapathDone(node, incarnation) => self.datapath_done(node, incarnation),
             Event::CollectGarbage(node, incarnation) => self.collect_garbage(node, incarnation),
             Event::Task(id) => self.run_task(id),
+            Event::ProviderTick => self.provider_tick(),
         }
     }
 
@@ -301,7 +312,9 @@ impl World {
             | Fault::LogDamage(..)
             | Fault::ServerRollback(_)
             | Fault::AgentFileDamage(_)
-            | Fault::NodeRollback(_) => false,
+            | Fault::NodeRollback(_)
+            | Fault::MemoryHog(..)
+            | Fault::Provider(_) => false,
         })
     }
 

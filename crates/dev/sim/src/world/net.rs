@@ -413,7 +413,7 @@ impl World {
             AgentMessage::Heartbeat(sent, renew) => {
                 connection.last_heartbeat = sent;
                 let sender = connection.node;
-                self.report_images(sender, number);
+                self.report_facts(sender, number);
                 if renew {
                     let last_heartbeat = self.lease_start(id);
                     self.send_down(id, ServerMessage::Renewed(last_heartbeat));
@@ -431,6 +431,9 @@ impl World {
                 let at = DurationMs(self.now);
                 for sample in samples {
                     self.check.check_demand(self.now, &sample);
+                    if let MetricSample::Load(node, report) = &sample {
+                        leader.usage.latest.insert(*node, report.clone());
+                    }
                     leader.controller.record_sample(sample, at);
                 }
             }

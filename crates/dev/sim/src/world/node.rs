@@ -4,24 +4,27 @@
 mod clients;
 mod containers;
 mod images;
+mod storage;
+mod usage;
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use gantry_leader::{MetricSample, Report};
+use gantry_leader::Report;
 use gantry_lifecycle::{Action, AssignmentSet, Attempt, Event as LifecycleEvent, Machine, Update};
 use gantry_model::assignment::{Assignment, ReplicaAssignment};
-use gantry_model::demand::UsageSample;
 use gantry_model::object::{ClusterConfig, Slot};
 use gantry_model::phase::{Exit, Observed};
 use gantry_model::spec::Usage;
-use gantry_model::usage_report::UsageReport;
-use gantry_model::{ByteSize, DurationMs, MilliCpu, NodeId, ReplicaId, ServiceId, Timestamp};
+use gantry_model::{ByteSize, MilliCpu, NodeId, ReplicaId, ServiceId, Timestamp};
 
 use crate::bugs::InjectedBug;
+use crate::models::csi_machine::Machine as CsiMachine;
+use crate::models::disk::Disk;
+use crate::models::volume_agent::Agent as VolumeAgent;
 use crate::rng::Rng;
 use crate::script::{Host, SERVERS};
-use crate::specs::Behavior;
+use crate::specs::{Behavior, MACHINE_CPU};
 use crate::world::net::{AgentMessage, ConnectionId, ServerMessage};
 use crate::world::{Event, World};
 pub use clients::Client;
@@ -41,10 +44,6 @@ const DRIFT_MAX: u64 = 5;
 const SAVED_STATE_FALLBACK_MS: u64 = 20_000;
 /// Time after which an agent without a response to its hello tries another server.
 const DIAL_TIMEOUT_MS: u64 = 2_500;
-/// Interval at which the load of an autoscaled service changes.
-const LOAD_PERIOD_MS: u64 = 12_000;
-/// Upper bound of that load in millicores. The target per replica is 100.
-const LOAD_MAX: u64 = 700;
 
 /// The endpoints of each service.
 pub type Routes = BTreeMap<ServiceId, BTreeSet<ReplicaId>>;
@@ -72,8 +71,14 @@ pub struct Node {
     pub completed: BTreeSet<ContainerKey>,
     /// The on-disk record of each replica.
     pub records: BTreeMap<ReplicaId, (ReplicaAssignment, Machine)>,
-    /// The volumes on disk, each with the replicas that have written to it.
-    pub volumes: BTreeMap<String, Vec<ReplicaId>>,
+    /// The local volumes and their copies.
+    pub(crate) disk: Disk,
+    /// The part of its latest agent that reports and moves them.
+    volume_agent: VolumeAgent,
+    /// Its access to the CSI volume.
+    pub(crate) csi: CsiMachine,
+    /// Its name at the provider, if it belongs to the machine pool.
+    pub pool_name: Option<String>,
     /// The assignment set on disk.
     pub saved: Vec<Assignment>,
     /// The routes in effect. They are kernel state and outlive the agent.
@@ -112,6 +117,10 @@ pub struct Container {
     position: (ServiceId, Slot),
     /// How long it may outlive the node's lease, or `None` if it does not depend on the lease.
     fence_delay: Option<u64>,
+    /// The local volumes of its replica.
+    volumes: Vec<String>,
+    /// Whether its replica has the CSI volume.
+    uses_csi: bool,
 }
 
 /// The steps in the life of a container whose order is checked. One that the container does not have counts as done.
@@ -197,12 +206,38 @@ impl Node {
             containers: BTreeMap::new(),
             completed: BTreeSet::new(),
             records: BTreeMap::new(),
-            volumes: BTreeMap::new(),
+            disk: Disk::default(),
+            volume_agent: VolumeAgent::default(),
+            csi: CsiMachine::default(),
+            pool_name: None,
             saved: Vec::new(),
             routes: Routes::new(),
             policies: Policies::new(),
             clients: BTreeMap::new(),
         }
+    }
+
+    /// Creates a machine of the pool.
+    pub(crate) fn of_pool(number: usize, seed: u64, id: NodeId, name: String) -> Self {
+        Self {
+            id,
+            pool_name: Some(name),
+            ..Self::new(number, seed)
+        }
+    }
+
+    pub(crate) fn name(&self) -> String {
+        self.pool_name.clone().unwrap_or_else(|| format!("node{}", self.number))
+    }
+
+    pub(crate) const fn size(&self) -> Usage {
+        let cpu = if self.pool_name.is_some() {
+            MACHINE_CPU
+        } else {
+            MilliCpu::cores(4)
+        };
+        let memory = ByteSize::mib(4096);
+        Usage { cpu, memory }
     }
 
     pub(crate) const fn is_removed(&self) -> bool {
@@ -269,6 +304,7 @@ impl World {
             wanted: Default::default(),
             applying: None,
         });
+        self.start_volume_agent(node);
         if is_first || (self.bug == Some(InjectedBug::OldRoutes) && !self.nodes[node].saved.is_empty()) {
             self.update_network(node);
         }
@@ -298,6 +334,7 @@ impl World {
         machine.policies.clear();
         machine.clients.clear();
         machine.leased_until = 0;
+        machine.csi.can_write = false;
     }
 
     /// Stops a machine permanently.
@@ -323,6 +360,7 @@ impl World {
         self.fall_back_to_saved_state(node);
         self.prepare_images(node);
         self.advance_clients(node);
+        self.advance_storage(node);
         self.maintain_session(node, incarnation);
         self.flush(node);
         let now = self.now;
@@ -369,52 +407,6 @@ impl World {
             let delay = self.delay();
             self.schedule(delay, Event::Hello(node, incarnation, server, now));
         }
-    }
-
-    /// Returns the usage of autoscaled replicas, which share a fluctuating load.
-    fn measure(&self, node: usize) -> Vec<MetricSample> {
-        let machine = &self.nodes[node];
-        let load = |service: ServiceId| {
-            let period = (self.now / LOAD_PERIOD_MS) ^ service.0;
-            Rng::new(period).below(LOAD_MAX)
-        };
-        let scaled = machine.agent.iter().flat_map(|agent| &agent.workers);
-        let scaled = scaled.filter(|(id, worker)| worker.item.spec.autoscale.is_some() && machine.runs(**id));
-        let sample = |(id, worker): (&ReplicaId, &Worker)| {
-            let sharing = machine
-                .routes
-                .get(&worker.item.service)
-                .map_or(1, |all| all.len().max(1));
-            let cpu = MilliCpu(load(worker.item.service) / sharing as u64);
-            let sample = UsageSample {
-                period: DurationMs(HEARTBEAT_MS),
-                usage: Usage {
-                    cpu,
-                    ..Usage::default()
-                },
-                is_saturated: false,
-            };
-            MetricSample::Use(*id, sample)
-        };
-        scaled.map(sample).chain(self.measure_load(node)).collect()
-    }
-
-    /// Returns the memory of all replicas, in some runs. It is constant for each service, so the leader must stop writing estimates.
-    fn measure_load(&self, node: usize) -> Option<MetricSample> {
-        let machine = &self.nodes[node];
-        let agent = machine.agent.as_ref().filter(|_| self.script.seed % 17 == 2)?;
-        let mut report = UsageReport::default();
-        for (id, worker) in agent.workers.iter().filter(|(id, _)| machine.runs(**id)) {
-            let memory = ByteSize::mib(Rng::new(worker.item.service.0).below(512));
-            report.replicas.insert(
-                *id,
-                Usage {
-                    cpu: MilliCpu::ZERO,
-                    memory,
-                },
-            );
-        }
-        Some(MetricSample::Load(machine.id, report))
     }
 
     fn check_lease(&mut self, node: usize) {
@@ -500,6 +492,8 @@ impl World {
             && agent.connection == Some(connection)
         {
             agent.connection = None;
+            // A volume is staged only with an assignment of the current session.
+            self.nodes[node].csi.assigned = None;
         }
     }
 
@@ -553,6 +547,7 @@ impl World {
             agent.has_lease = is_held;
         }
         self.update_network(node);
+        self.nodes[node].assign_storage();
         for id in delta.replicas_put {
             self.put(node, id);
         }

@@ -96,6 +96,8 @@ pub enum Origin {
     Task(TaskId),
     /// Both: the controller added replicas to the task's write on the fast path.
     FastPath(u64, TaskId),
+    /// The scaler of a leadership tenure.
+    Scaler(u64),
 }
 
 /// Returns the term and the index of the last entry.
@@ -369,6 +371,7 @@ impl World {
         match proposal.origin {
             Origin::Controller(tenure) => self.on_controller_outcome(server, tenure, outcome),
             Origin::Task(task) => self.on_task_outcome(task, outcome),
+            Origin::Scaler(tenure) => self.on_scaler_outcome(server, tenure, outcome),
             Origin::FastPath(tenure, task) => {
                 self.on_controller_outcome(server, tenure, outcome.clone());
                 self.on_task_outcome(task, outcome);

@@ -11,9 +11,12 @@ use gantry_model::{DurationMs, NodeId, ReplicaId};
 use gantry_state::{Change, Object, Op, Outcome, State, Transaction};
 
 use crate::bugs;
-use crate::script::SERVERS;
+use crate::models::csi_project;
+use crate::script::{Feature, SERVERS, csi_setup};
 use crate::specs;
+use crate::world::check::UsageReports;
 use crate::world::net::ConnectionId;
+use crate::world::pool::ScalerTask;
 use crate::world::raft::{Entry, LEASE_MS, LeaderProgress, Log, Message, Origin};
 use crate::world::{Event, World};
 
@@ -87,8 +90,12 @@ pub struct Leader {
     pub sessions: BTreeMap<ConnectionId, ()>,
     /// The last revision in which the garbage collectors found nothing to do.
     pub collected: u64,
+    /// The production scaler of the machine pool.
+    pub scaler: ScalerTask,
+    /// The usage that nodes have reported, for the checks.
+    pub usage: UsageReports,
     /// The Raft term.
-    term: u64,
+    pub term: u64,
     /// When the server was deposed or lost its quorum.
     quorum_lost_at: Option<u64>,
 }
@@ -152,6 +159,8 @@ impl World {
         self.follow_leadership(server);
         self.expire_leases(server);
         self.collect_objects(server);
+        self.attach_volumes(server);
+        self.run_scaler(server);
         self.pump(server);
     }
 
@@ -215,6 +224,8 @@ impl World {
             node_sessions: BTreeMap::new(),
             sessions: BTreeMap::new(),
             collected: 0,
+            scaler: ScalerTask::default(),
+            usage: UsageReports::default(),
             term: machine.term,
             quorum_lost_at: None,
         });
@@ -235,6 +246,9 @@ impl World {
                 specs::OTHER_DIGEST,
                 self.start_time,
             ));
+        }
+        if self.script.has(Feature::Csi) {
+            ops.extend([csi_setup(self.script.seed).driver(), csi_project::claim(None)]);
         }
         let write = Transaction::new(at, ops).requiring(gantry_state::Precondition::Absent(gantry_state::Key::Cluster));
         self.propose(server, Origin::Controller(0), write);
@@ -419,6 +433,8 @@ impl World {
         for violation in leader.controller.invariant_violations(&write) {
             self.check.violation(self.now, violation.invariant, violation.message);
         }
+        self.check
+            .check_targets(self.now, leader.controller.state(), &write, &mut leader.usage);
         Some((leader.tenure, write))
     }
 
@@ -474,6 +490,11 @@ fn describe_op(op: &Op, state: &State) -> String {
             Object::Replica(replica) => format!("put replica {}", name(&replica.id)),
             Object::Service(service) => format!("put {} with {:?}", service.object(), service.rollout),
             Object::Node(node) => format!("put node {} {} {}", node.name, node.status, node.availability),
+            Object::Machine(machine) => format!("put machine {} {:?}", machine.id, machine.phase),
+            Object::CsiAttachment(attachment) => {
+                format!("put attachment to {} {:?}", attachment.node, attachment.phase)
+            }
+            Object::VolumeMove(record) => format!("put move {} of {:?} {}", record.id(), record.keys, record.phase),
             other => format!("put {}", other.key()),
         },
         Op::Delete(key) => format!("delete {key}"),

@@ -71,6 +71,7 @@ impl World {
             | Event::Step(_)
             | Event::FaultEnds(_)
             | Event::Heal
+            | Event::ProviderTick
             | Event::CheckConvergence
             | Event::AgentTick(..)
             | Event::AgentStarts(_)

@@ -14,13 +14,16 @@ use crate::world::node::Node;
 impl Checker {
     /// Returns the replicas that a frontend should route to, without using the state's label index.
     fn endpoints_of(&self, frontend: ServiceId) -> BTreeSet<ReplicaId> {
-        let Some(Backend::Selector(selector)) = self.state.frontend(frontend).map(|found| found.backend) else {
+        let found = self.state.frontend(frontend);
+        let Some((Backend::Selector(selector), namespace)) = found.map(|found| (found.backend, found.namespace)) else {
             let ready = self.state.replicas_of(frontend).filter(|replica| replica.is_endpoint());
             return ready.map(|replica| replica.id).collect();
         };
         let selector = LabelSelector::from_map(selector);
         let is_selected = |replica: &&Replica| {
-            replica.is_endpoint() && selector.selects(&replica.service_name, &self.state.replica_labels(replica))
+            replica.is_endpoint()
+                && replica.namespace == *namespace
+                && selector.selects(&replica.service_name, &self.state.replica_labels(replica))
         };
         self.state
             .replicas()
@@ -81,5 +84,6 @@ impl Checker {
             }
         }
         self.find_leftover_network()
+            .or_else(|| self.find_leftover_attachment(nodes))
     }
 }

@@ -1,28 +1,33 @@
-//! A replica starts with its predecessor's data, unless the manifest or a node removal allows otherwise.
+//! A replica has all earlier writes to its volumes, unless the manifest, a node removal or a promotion allows otherwise.
 //!
-//! The check uses the contents of the simulated disks, not the cluster's volume records. On its first start, every
-//! replica writes its ID to its volumes and must find the ID of the previous writer there.
+//! The check uses the contents of the simulated disks, not the cluster's volume records. Every replica writes to its volumes on its first
+//! start, and in some runs for as long as it runs. Each write must find the one before it, whichever replica has made that.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::assignment::ReplicaAssignment;
-use gantry_model::object::{Replica, Slot};
-use gantry_model::spec::{MountKind, ServiceSpec, VOLUME_SLOT, VolumeRule};
-use gantry_model::{NodeId, ReplicaId, ServiceId};
+use gantry_model::object::Replica;
+use gantry_model::spec::VolumeRule;
+use gantry_model::volume_move::{Origin, Transfer};
+use gantry_model::{NodeId, ReplicaId};
 
 use super::Checker;
+use crate::models::disk::{Directory, Disk, WriteId};
+use crate::specs::local_volumes;
 use crate::world::node::Node;
 
 /// The state of the data check. Indexes are log indexes.
 #[derive(Default)]
 pub(super) struct Writes {
-    /// The last writer of each volume, and its node.
-    last: BTreeMap<String, (ReplicaId, NodeId)>,
+    /// The last write to each volume, and the node that has it.
+    last: BTreeMap<String, (WriteId, NodeId)>,
     /// When losing each volume was last allowed. Replicas placed before that no longer count.
     released: BTreeMap<String, usize>,
     /// When each node was last removed. Replicas placed on it until then no longer count.
     removed: BTreeMap<NodeId, usize>,
     started: BTreeSet<ReplicaId>,
+    /// The replicas whose volumes are caches, which may be lost.
+    with_caches: BTreeSet<ReplicaId>,
+    count: usize,
 }
 
 impl Writes {
@@ -30,20 +35,6 @@ impl Writes {
         self.removed.insert(node, index);
         self.last.retain(|_, (_, home)| *home != node);
     }
-}
-
-/// Returns the names, on a simulated disk, of the volumes that a slot mounts.
-fn volumes(service: ServiceId, spec: &ServiceSpec, slot: Slot) -> Vec<String> {
-    let mounts = spec.template.containers[0].spec.mounts.iter();
-    let names = mounts.filter_map(|mount| match &mount.kind {
-        MountKind::Volume { name: None, .. } => Some(format!("{service}/{slot}")),
-        MountKind::Volume { node_name, .. } => {
-            let name = node_name.as_deref().unwrap_or("shop_data");
-            Some(name.replace(VOLUME_SLOT, &slot.to_string()))
-        }
-        MountKind::Bind { .. } | MountKind::Tmpfs { .. } => None,
-    });
-    names.collect()
 }
 
 impl Checker {
@@ -56,33 +47,72 @@ impl Checker {
         let Some(cache) = revision.filter(|revision| revision.spec.placement.volumes != VolumeRule::Stay) else {
             return;
         };
-        for volume in volumes(replica.service, &cache.spec, replica.slot) {
+        self.writes.with_caches.insert(replica.id);
+        for volume in local_volumes(replica.service, &cache.spec, replica.slot) {
             self.writes.last.remove(&volume);
             self.writes.released.insert(volume, index);
         }
     }
 
-    /// On a replica's first start, checks its volumes and writes to them.
-    pub(crate) fn data_mounted(&mut self, now: u64, node: &mut Node, item: &ReplicaAssignment) {
-        if !self.writes.started.insert(item.id) {
+    /// Notes that a replica starts, and returns whether it has not done so before.
+    pub(crate) fn is_first_start(&mut self, replica: ReplicaId) -> bool {
+        self.writes.started.insert(replica)
+    }
+
+    /// Adds a write of a replica to each of its volumes on a node's disk, and checks that they have the previous one.
+    pub(crate) fn data_written(
+        &mut self,
+        now: u64,
+        (node, disk): (NodeId, &mut Disk),
+        replica: ReplicaId,
+        volumes: &[String],
+    ) {
+        let placed = self.placed_by.get(&replica).copied();
+        let is_abandoned = placed <= self.writes.removed.get(&node).copied();
+        if is_abandoned {
             return;
         }
-        let placed = self.placed_by.get(&item.id).copied();
-        for volume in volumes(item.service, &item.spec, item.slot) {
-            let contents = node.volumes.entry(volume.clone()).or_default();
-            contents.push(item.id);
-            let is_abandoned = placed <= self.writes.removed.get(&node.id).copied();
-            if is_abandoned || placed < self.writes.released.get(&volume).copied() {
+        for volume in volumes {
+            if placed < self.writes.released.get(volume).copied() {
                 continue;
             }
-            let previous = self.writes.last.insert(volume.clone(), (item.id, node.id));
-            if let Some((writer, home)) = previous.filter(|(writer, _)| !contents.contains(writer)) {
-                let name = item.name();
-                let id = item.id;
-                let node = node.id;
-                let message = format!(
-                    "{name} ({id}) started on {node} without the data that {writer} wrote to volume {volume} on {home}"
-                );
+            let Some(directory) = disk.copies.get_mut(volume) else {
+                let message = format!("volume {volume} has left {node} while {replica} uses it");
+                return self.violation(now, "data", message);
+            };
+            self.writes.count += 1;
+            directory.contents.insert(self.writes.count);
+            let previous = self.writes.last.insert(volume.clone(), (self.writes.count, node));
+            if let Some((write, home)) = previous.filter(|(write, _)| !directory.contents.contains(write)) {
+                let message =
+                    format!("{replica} runs on {node} without the write {write} to volume {volume} on {home}");
+                self.violation(now, "data", message);
+            }
+        }
+    }
+
+    /// Returns whether the writes of a running replica must be kept. Those to a cache need not. Nor do clients reach a replica that has
+    /// ended, and that its node has started again from an old record.
+    pub(crate) fn keeps_writing(&self, replica: ReplicaId) -> bool {
+        let record = self.state.replica(replica);
+        record.is_some_and(|record| !record.observed.phase.is_terminal()) && !self.writes.with_caches.contains(&replica)
+    }
+
+    /// Checks a copy that has just become its volume. Only a promotion may lose writes, and only after their source has stopped.
+    pub(crate) fn data_activated(&mut self, now: u64, nodes: &[Node], transfer: &Transfer, directory: &Directory) {
+        let volume = &directory.copy.volume;
+        let last = self.writes.last.remove(volume);
+        if transfer.origin != Origin::Source {
+            let source = nodes.iter().find(|node| node.id == transfer.source);
+            let mut users = source.into_iter().flat_map(|node| node.users_of(volume));
+            if let Some(user) = users.find(|user| !self.revived.contains(user)) {
+                let message = format!("a copy of {volume} is promoted while {user} still writes to the original");
+                self.violation(now, "promotion", message);
+            }
+        } else if let Some((write, home)) = last {
+            self.writes.last.insert(volume.clone(), (write, transfer.target));
+            if !directory.contents.contains(&write) {
+                let message = format!("volume {volume} has moved without the write {write} on {home}");
                 self.violation(now, "data", message);
             }
         }

@@ -6,6 +6,7 @@
 mod acknowledged;
 mod adoption;
 mod agreement;
+mod attachments;
 mod availability;
 mod claims;
 mod convergence;
@@ -19,7 +20,9 @@ mod once;
 mod order;
 mod placement;
 mod pods;
+mod pool;
 mod rate_limit;
+mod relief;
 mod scale;
 mod sleep;
 mod surge;
@@ -27,12 +30,14 @@ mod surge;
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_linearizable::History;
-use gantry_model::object::{Node as NodeRecord, NodeStatus, Replica, Service, Slot, StopCause};
+use gantry_model::object::{MachinePhase, Node as NodeRecord, NodeStatus, Replica, Service, Slot, StopCause};
 use gantry_model::phase::Desired;
 use gantry_model::{Name, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_state::{Change, Object, State};
 
+pub use self::relief::UsageReports;
 use crate::bugs;
+use crate::coverage::Occurrences;
 use crate::world::node::Node;
 
 /// Maximum number of entries by which a decision can trail a concurrent write that it did not see.
@@ -69,6 +74,8 @@ pub struct Checker {
     pub repaired_at: Option<u64>,
     /// Start of the current period without writes, and the number of entries at that time.
     pub idle_since: Option<(u64, usize)>,
+    /// The moves, stops and features that the log has shown.
+    pub occurrences: Occurrences,
     entries: Vec<(u64, Option<u64>)>,
     fingerprints: BTreeMap<usize, u64>,
     drained_at: BTreeMap<ReplicaId, usize>,
@@ -95,7 +102,7 @@ pub struct Checker {
     /// Cron job runs by name, which encodes the scheduled time.
     runs: BTreeSet<(ServiceId, Name)>,
     /// Times at which rebalancing moves started.
-    pub(crate) moves: Vec<u64>,
+    moves: Vec<u64>,
     /// How often each slot has moved since the repairs.
     moves_by_slot: BTreeMap<(ServiceId, Slot), u32>,
     /// Numbers of released and of adopted replicas.
@@ -131,6 +138,7 @@ impl Checker {
         }
         let mut touched = BTreeSet::new();
         for change in changes {
+            self.occurrences.note(&self.state, change);
             match (change.before.as_deref(), change.after.as_deref()) {
                 (before, Some(Object::Node(node))) => {
                     self.node_changed(now, index, before, node);
@@ -169,6 +177,12 @@ impl Checker {
                     }
                     touched.insert(after.service);
                 }
+                (Some(Object::Machine(before)), Some(Object::Machine(after)))
+                    if before.phase == MachinePhase::Draining && after.phase == MachinePhase::Deleting =>
+                {
+                    self.check_retirement(now, after, nodes);
+                }
+                (None, Some(Object::CsiAttachment(_))) => self.check_attachments(now),
                 (_, _) => {}
             }
         }

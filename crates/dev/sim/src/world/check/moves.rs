@@ -21,6 +21,7 @@ impl Checker {
             let spec = &service.spec;
             !matches!(spec.mode, Mode::Replicated { .. })
                 || spec.is_pinned()
+                || !spec.placement.attached_volumes.is_empty()
                 || gantry_reconcile::is_exclusive(spec)
                 || spec.placement.gang.is_some()
                 || spec.placement.rebalance == Some(Rebalance::Off)

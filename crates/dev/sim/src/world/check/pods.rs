@@ -142,7 +142,10 @@ impl Checker {
             return;
         }
         let occupied = |state: &State| {
-            let active = state.replicas().filter(|replica| replica.is_active());
+            let own = state
+                .replicas()
+                .filter(|replica| replica.namespace == created.namespace);
+            let active = own.filter(|replica| replica.is_active());
             BTreeSet::from_iter(active.map(|replica| (replica.service, replica.slot))).len()
         };
         let slots = occupied(&self.state);

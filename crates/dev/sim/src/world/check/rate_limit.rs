@@ -16,6 +16,11 @@ const MOVES_AGGRESSIVE: usize = 60;
 impl Checker {
     /// Checks that a service moves one replica at a time, and that the cluster stays within its moves per minute.
     pub(super) fn check_move(&mut self, now: u64, replica: &Replica) {
+        let cause = replica.relocation().map(|relocation| relocation.request.cause);
+        if cause == Some(RelocationCause::Relief) {
+            // A shortage waits for no other move. It has a limit of its own, which `relief` checks.
+            return;
+        }
         let moving = self.state.replicas_of(replica.service);
         let moving = moving.filter(|replica| replica.is_active() && replica.relocation_reason().is_some());
         let moving = moving.count();
@@ -24,9 +29,7 @@ impl Checker {
         let service = self.state.service(replica.service);
         let is_aggressive =
             service.is_some_and(|service| rebalance_policy(&self.state, service) == Rebalance::Aggressive);
-        let follows_policy = replica
-            .relocation()
-            .is_some_and(|relocation| relocation.request.cause == RelocationCause::Balance);
+        let follows_policy = cause == Some(RelocationCause::Balance);
         let limit = if is_aggressive || !follows_policy {
             MOVES_AGGRESSIVE
         } else {

@@ -7,13 +7,17 @@ use gantry_lifecycle::{
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::container::HealthResult;
 use gantry_model::object::Slot;
-use gantry_model::phase::Exit;
+use gantry_model::phase::{Desired, Exit};
 use gantry_model::{ReplicaId, ServiceId};
 
+use super::storage::uses_csi;
 use super::{Container, ContainerKey, Progress, WorkerEvent};
 use crate::bugs::InjectedBug;
-use crate::specs::{Behavior, members};
+use crate::specs::{Behavior, local_volumes, members};
 use crate::world::{Event, World};
+
+/// Interval at which a start looks for the volumes that it waits for.
+const VOLUME_POLL_MS: u64 = 200;
 
 impl World {
     pub(super) fn begin_container_action(&mut self, node: usize, key: ContainerKey, action: ContainerAction) {
@@ -150,12 +154,19 @@ impl World {
 
     pub(super) fn on_launched(&mut self, node: usize, (id, index): ContainerKey, attempt: Attempt) {
         let Some(item) = self.item(node, id) else { return };
-        let event = if self.may_start(node, &item) {
+        let is_wanted = item.desired < Desired::Stop && self.worker(node, id).is_some_and(|worker| !worker.unwanted);
+        let event = if !self.may_start(node, &item) {
+            let failure = failure("the node has lost its lease");
+            ContainerEvent::StartFailed { attempt, failure }
+        } else if !self.nodes[node].lacks_volumes(&item) {
             self.create_container(node, &item, index, attempt);
             let at = self.node_wall(node);
             ContainerEvent::Started { attempt, pid: 1, at }
+        } else if is_wanted {
+            let again = WorkerEvent::Launched(index, attempt, self.nodes[node].boot);
+            return self.wait_background(node, id, VOLUME_POLL_MS, again);
         } else {
-            let failure = failure("the node has lost its lease");
+            let failure = failure("it was stopped while it waited for its volumes");
             ContainerEvent::StartFailed { attempt, failure }
         };
         self.worker_step(node, id, LifecycleEvent::Container(index, event));
@@ -182,7 +193,7 @@ impl World {
         self.check.check_identity(self.now, &self.nodes, node, item);
         let init_count = item.spec.template.init_containers.len();
         if index == init_count {
-            self.check.data_mounted(self.now, &mut self.nodes[node], item);
+            self.mount_volumes(node, item);
         }
         // Only the first container shows every behavior.
         let behavior =
@@ -204,6 +215,8 @@ impl World {
             behavior,
             position,
             fence_delay: item.spec.is_leased().then(|| item.spec.shutdown_time().0),
+            volumes: local_volumes(item.service, &item.spec, item.slot),
+            uses_csi: uses_csi(item),
         };
         self.nodes[node].containers.insert(key, container);
         self.nodes[node].completed.remove(&key);

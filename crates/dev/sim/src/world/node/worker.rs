@@ -199,6 +199,7 @@ impl World {
             && self.rng.one_in(2)
             && let Some((item, _)) = self.nodes[node].records.get(&id).cloned()
             && self.may_start(node, &item)
+            && !self.nodes[node].lacks_volumes(&item)
         {
             self.create_container(node, &item, *index, *attempt);
         }

@@ -9,6 +9,7 @@ mod moves;
 mod pools;
 mod reservations;
 mod stalls;
+mod steps;
 mod storage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -144,7 +145,7 @@ pub enum ScriptAction {
     },
     /// Moves a local volume.
     MoveVolume {
-        /// Selects among the volumes, modulo their number.
+        /// Selects among the volumes from the last key to the first, modulo their number.
         choice: usize,
         /// The index of the target node.
         node: usize,

@@ -4,7 +4,7 @@ use gantry_model::spec::{Autoscale, ScaleTarget};
 use gantry_model::{DurationMs, MilliCpu};
 
 use super::Step;
-use super::features::applied_specs;
+use super::steps::applied_specs;
 use crate::rng::Rng;
 use crate::specs;
 

@@ -7,10 +7,11 @@
 
 use std::collections::BTreeSet;
 
-use gantry_model::spec::{Mode, Rebalance, ServiceSpec};
+use gantry_model::spec::{Mode, Rebalance};
 use gantry_model::{ByteSize, MilliCpu};
 use serde::{Deserialize, Serialize};
 
+use super::steps::applied_specs;
 use super::{FAULT_PHASE_MS, Script, ScriptAction, Step, demand, gangs, moves, native_steps, pools, storage};
 use crate::kubernetes;
 use crate::rng::Rng;
@@ -147,35 +148,5 @@ fn add_worker(steps: &mut Vec<Step>, rng: &mut Rng) {
     steps.push(Step::apply(rng.between(1_500, 4_000), specs::WORKER, spec));
     if rng.one_in(3) {
         steps.push(Step::restart(rng.between(8_000, FAULT_PHASE_MS), specs::WORKER));
-    }
-}
-
-/// Iterates over the specs that the steps apply, each with the name of its service.
-pub(super) fn applied_specs(steps: &mut [Step]) -> impl Iterator<Item = (&str, &mut ServiceSpec)> {
-    steps.iter_mut().filter_map(|step| match &mut step.action {
-        ScriptAction::Apply { service, spec } => Some((service.as_str(), &mut **spec)),
-        _ => None,
-    })
-}
-
-impl Step {
-    pub(super) const fn new(at: u64, action: ScriptAction) -> Self {
-        Self { at, action }
-    }
-
-    pub(super) fn apply(at: u64, service: &str, spec: ServiceSpec) -> Self {
-        let service = service.to_string();
-        let spec = Box::new(spec);
-        Self::new(at, ScriptAction::Apply { service, spec })
-    }
-
-    pub(super) fn scale(at: u64, service: &str, replicas: u32) -> Self {
-        let service = service.to_string();
-        Self::new(at, ScriptAction::Scale { service, replicas })
-    }
-
-    pub(super) fn restart(at: u64, service: &str) -> Self {
-        let service = service.to_string();
-        Self::new(at, ScriptAction::Restart { service })
     }
 }

@@ -2,7 +2,7 @@
 
 use gantry_model::spec::{Gang, GenericResource, Mode, ServiceSpec};
 
-use super::features::applied_specs;
+use super::steps::applied_specs;
 use super::{FAULT_PHASE_MS, Step};
 use crate::rng::Rng;
 use crate::specs;

@@ -28,6 +28,18 @@ pub(super) fn add_shortages(steps: &mut Vec<Step>, rng: &mut Rng) {
         let at = rng.between(3_000, FAULT_PHASE_MS - 5_000);
         steps.push(Step::new(at, ScriptAction::Fault { fault, duration_ms }));
     }
+    let mut consolidations = steps
+        .iter()
+        .filter(|step| matches!(step.action, ScriptAction::Consolidate { .. }));
+    let Some(at) = consolidations.next().map(|step| step.at).filter(|_| rng.one_in(2)) else {
+        return;
+    };
+    // All nodes become short just before it, so that relief has no target, and the consolidation must find none either.
+    for node in 0..NODES {
+        let fault = Fault::MemoryHog(node, 3_400);
+        let duration_ms = 15_000;
+        steps.push(Step::new(at - 2_000, ScriptAction::Fault { fault, duration_ms }));
+    }
 }
 
 /// In a quarter of the runs, scales the Deployment to one pod, cordons three nodes and evicts pods, as `kubectl drain` does.

@@ -3,7 +3,8 @@
 use gantry_model::spec::{Mode, StandbyPolicy, VolumePolicy};
 use gantry_model::{DurationMs, Name};
 
-use super::{FAULT_PHASE_MS, Fault, Host, NODES, ScriptAction, Step};
+use super::steps::applied_specs;
+use super::{FAULT_PHASE_MS, Fault, Host, NODES, SPARE_NODES, ScriptAction, Step};
 use crate::models::csi_project::Setup;
 use crate::rng::Rng;
 use crate::specs;
@@ -63,6 +64,17 @@ pub(super) fn add_volumes(steps: &mut Vec<Step>, rng: &mut Rng) {
         }
     }
     disturb(steps, specs::LEDGER, rng);
+    if applied_specs(steps).any(|(service, _)| service == specs::BURST) && rng.one_in(2) {
+        leave_volume_in_pool(steps, rng);
+    }
+}
+
+/// Moves the ledger to the first machine of the pool, on which then only its volume remains.
+fn leave_volume_in_pool(steps: &mut Vec<Step>, rng: &mut Rng) {
+    let node = NODES + SPARE_NODES;
+    let at = rng.between(18_000, 30_000);
+    steps.push(Step::new(at, ScriptAction::MoveVolume { choice: 0, node }));
+    steps.extend([specs::BURST, specs::LEDGER].map(|service| Step::scale(FAULT_PHASE_MS, service, 0)));
 }
 
 /// Adds the reasons for a service to leave its node: outages and drains of random nodes, a restart, and a stop.

@@ -343,7 +343,10 @@ impl World {
                     edited.labels.insert("register".to_string(), value.to_string());
                 }),
                 ScriptAction::RemoveNode { node } => remove_node(view, now, self.nodes[*node].id),
-                ScriptAction::MoveVolume { choice, node } => move_volume(view, &env, *choice, self.nodes[*node].id),
+                ScriptAction::MoveVolume { choice, node } => match self.nodes.get(*node) {
+                    Some(target) => move_volume(view, &env, *choice, target.id),
+                    None => Err(ApiError::not_found(format!("node {node}"), "has not joined")),
+                },
                 action => client_transaction(action, view, &env),
             },
         }
@@ -486,7 +489,8 @@ fn consolidate(view: &State, now: Timestamp, once: bool, headroom: u32) -> Resul
 }
 
 fn move_volume(view: &State, env: &Seeded, choice: usize, target: NodeId) -> Result<Transaction, ApiError> {
-    let volumes = Vec::from_iter(view.volumes(""));
+    let mut volumes = Vec::from_iter(view.volumes(""));
+    volumes.reverse();
     let Some(position) = choice.checked_rem(volumes.len()) else {
         return Ok(Transaction::default());
     };

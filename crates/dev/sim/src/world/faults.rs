@@ -1,5 +1,6 @@
 //! Fault injection and the final repair phase, after which the cluster must converge within a bounded time.
 
+use gantry_model::DurationMs;
 use gantry_model::object::{Availability, NodeStatus};
 
 use crate::kubernetes::{self, Workload};
@@ -113,6 +114,8 @@ impl World {
             return self.schedule(REPAIR_DELAY_MS, Event::Heal);
         }
         self.trace.log(self.now, || "repair phase started".to_string());
+        let wall = self.start_time.after(DurationMs(self.now));
+        self.check.check_stopping_moves(self.now, wall, &self.nodes);
         let until = self.now + CONVERGENCE_TIMEOUT_MS / 2;
         let state = &self.check.state;
         let inactive: Vec<usize> = self

@@ -7,13 +7,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::object::Replica;
 use gantry_model::spec::VolumeRule;
-use gantry_model::volume_move::{Origin, Transfer};
-use gantry_model::{NodeId, ReplicaId};
+use gantry_model::volume_move::{MovePhase, Origin, Transfer};
+use gantry_model::{DurationMs, NodeId, ReplicaId, Timestamp};
+use gantry_state::State;
 
 use super::Checker;
 use crate::models::disk::{Directory, Disk, WriteId};
 use crate::specs::local_volumes;
 use crate::world::node::Node;
+
+/// How long a move may wait until the leader stops its users. The clock of a leader may be 10 s behind.
+const STOPPING_MAX: DurationMs = DurationMs::secs(15);
 
 /// The state of the data check. Indexes are log indexes.
 #[derive(Default)]
@@ -95,7 +99,29 @@ impl Checker {
     /// ended, and that its node has started again from an old record.
     pub(crate) fn keeps_writing(&self, replica: ReplicaId) -> bool {
         let record = self.state.replica(replica);
-        record.is_some_and(|record| !record.observed.phase.is_terminal()) && !self.writes.with_caches.contains(&replica)
+        // Its volumes are mounted with its first container, which need not start first.
+        let has_mounted = self.writes.started.contains(&replica);
+        has_mounted
+            && record.is_some_and(|record| !record.observed.phase.is_terminal())
+            && !self.writes.with_caches.contains(&replica)
+    }
+
+    /// Checks that no move has been waiting for long for a replica that nothing keeps from stopping. The repairs would hide that, because
+    /// they replace the replica. `wall` is the true time.
+    pub(crate) fn check_stopping_moves(&mut self, now: u64, wall: Timestamp, nodes: &[Node]) {
+        let state = self.state.clone();
+        for record in state.volume_moves() {
+            let is_overdue = record.phase == MovePhase::Stopping && wall.since(record.phase_since) > STOPPING_MAX;
+            let source = nodes.iter().find(|node| node.id == record.transfer.source);
+            let Some(source) = source.filter(|source| is_overdue && state.is_ready(source.id)) else {
+                continue;
+            };
+            let mut users = record.transfer.names.iter().flat_map(|volume| source.users_of(volume));
+            if let Some(user) = users.find(|user| is_free_to_stop(&state, *user)) {
+                let message = format!("{user} is not stopped for the move of {:?}", record.keys);
+                self.violation(now, "volume-move", message);
+            }
+        }
     }
 
     /// Checks a copy that has just become its volume. Only a promotion may lose writes, and only after their source has stopped.
@@ -117,4 +143,11 @@ impl Checker {
             }
         }
     }
+}
+
+/// Returns whether a replica is to keep running, although it is not that of a job, and has no disruption budget.
+fn is_free_to_stop(state: &State, id: ReplicaId) -> bool {
+    let replica = state.replica(id).filter(|replica| replica.is_active());
+    let service = replica.and_then(|replica| state.service(replica.service));
+    service.is_some_and(|service| !service.spec.mode.is_job() && service.spec.placement.max_unavailable.is_none())
 }

@@ -80,6 +80,8 @@ impl Checker {
         replicas.any(|replica| replica.holds_resources() && replica.slot.index().is_some())
             || node.disk.directories().next().is_some()
             || self.state.volumes("").any(|record| record.node == node.id)
+            // Even an aborted move keeps its target, for as long as its record is retained.
+            || self.state.volume_moves().any(|record| record.transfer.target == node.id)
     }
 
     /// Returns whether the service needs the pool, and that has no room for all of it even at its maximum.

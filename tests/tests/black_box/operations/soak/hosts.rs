@@ -11,7 +11,7 @@ pub const CLIENT: &str = "h7";
 pub const BINARY: &str = "/srv/gantry";
 /// Runs the binary with the key that has signed it, and as if under systemd.
 const LAUNCHER: &str = "/srv/launch";
-/// Tells the stub of `systemctl` that the machine is shutting down. It does not survive the boot.
+/// Makes the stub of `systemctl` report that the machine is shutting down. It does not survive the boot.
 const STOPPING_FILE: &str = "/run/gantry/stopping";
 /// Ends a command that waits in vain, such as a drain while both other nodes are drained too.
 pub const WAIT_TIMEOUT: &str = "--timeout 60s";

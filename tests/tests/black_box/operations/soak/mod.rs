@@ -41,7 +41,7 @@ const SHAPE: ClusterSpec = ClusterSpec {
 const ROUNDS_DEFAULT: u64 = 200;
 /// A server and an agent that are not restarted in the last third of the rounds, so that a leak accumulates.
 const MEASURED: [(&str, &str); 2] = [("server", "h3"), ("agent", "h6")];
-/// With fewer samples, a trend cannot be told from noise.
+/// With fewer samples, a trend cannot be distinguished from noise.
 const SAMPLES_MIN: usize = 6;
 /// How long the cluster may take to come to rest. It covers a promotion that waits 30 s for the source, fails, and is repeated.
 const REST_TIMEOUT: Duration = Duration::from_secs(180);
@@ -141,7 +141,7 @@ impl<'a> Soak<'a> {
                 due = random.shuffled(&Kind::ALL);
             }
             let drawn = Round::draw(due.pop().expect("it was refilled"), &mut random);
-            // Playing what the text says proves that the text is enough for a replay.
+            // Playing the parsed text proves that it is enough for a replay.
             let round: Round = drawn.to_string().parse().expect("a round can be read from its text");
             if self.report.rounds() < count - count / 3 {
                 self.play(&round);

@@ -158,6 +158,23 @@ fn a_clock_step_reaches_only_the_wall_clock_of_spawned_processes() {
 }
 
 #[test]
+fn a_worker_that_cannot_read_the_offset_of_its_clock_keeps_it() {
+    const HOUR_S: i64 = 3600;
+    let lab = Lab::up(1);
+    lab.set_clock_offset("h1", HOUR_S);
+    // libfaketime reads the offset again after two seconds.
+    let script = "import os, select, time\n\
+                  os.chroot('/srv')\n\
+                  start = time.time()\n\
+                  select.select([], [], [], 2.5)\n\
+                  print(round((time.time() - start) / 3600))";
+    fs::write(lab.dir("h1").join("srv/worker"), script).expect("write the script");
+    let wrapper = lab.clock_wrapper("h1").expect("the clock is faked");
+    let command = format!("cd /srv && {} /usr/bin/python3 worker", wrapper.display());
+    assert_eq!(shell(&lab, "h1", &command).ok(), "0\n");
+}
+
+#[test]
 fn a_host_with_systemd_powers_itself_off_and_keeps_its_disk() {
     if !Lab::can_boot() {
         return;

@@ -2,6 +2,8 @@
 //!
 //! **Invariant:** a replica is retired at most once per plan, and never placed in the plan that retires it.
 
+mod history;
+
 use std::borrow::Cow;
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,17 +12,17 @@ use std::sync::Arc;
 use gantry_model::event::EventKind;
 use gantry_model::explain::Explanation;
 use gantry_model::object::{
-    NodeStatus, Replica, ReplicaExtra, ReplicaMetadata, RevisionRecord, Rollout, Service, Slot, StopCause, StopReason,
+    Node, NodeStatus, Replica, ReplicaExtra, ReplicaMetadata, Rollout, Service, Slot, StopCause, StopReason,
 };
 use gantry_model::phase::{Desired, Observed, Phase};
-use gantry_model::spec::{Mode, ServiceSpec};
+use gantry_model::spec::ServiceSpec;
 use gantry_model::volume_move::VolumeMove;
 use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_scheduler::{BudgetStatus, Disruption, Disruptions, Request, Stop, Tenant, eligible};
 use gantry_state::{Key, NewEvent, Object, Op, Precondition};
 
 use crate::name_allocator::NameAllocator;
-use crate::plan::{HISTORY_PER_SLOT, ServicePlan, View};
+use crate::plan::{ServicePlan, View};
 use crate::quotas::resource_quotas::{Allowance, Refusal, check_required, lock_quota};
 use crate::requirements::by_slot::ReplicasBySlot;
 use crate::requirements::desired::was_scaled_in;
@@ -29,7 +31,8 @@ use crate::requirements::revisions::{LABEL_FOREIGN, runnable_revisions};
 use crate::requirements::{budget, depends, exclusive, predecessor, strategy};
 use crate::scaling::sleep;
 use crate::scheduling_gates;
-use crate::storage::{copies, pod_claims, volumes, writable_layers};
+use crate::storage::volumes::{self, ServiceRevision};
+use crate::storage::{copies, pod_claims, writable_layers};
 
 /// Interval between checks of a disputed volume. A report of any node may end the dispute.
 const DISPUTE_POLL_INTERVAL: DurationMs = DurationMs::secs(1);
@@ -97,7 +100,7 @@ impl<'a> PlanBuilder<'a> {
         disruptions: &'a mut Disruptions,
         ids: &'a mut dyn FnMut() -> ReplicaId,
     ) -> Self {
-        let rejected = rejected(by_slot);
+        let rejected = history::rejected(by_slot);
         // A rollout would stop replicas whose successors cannot start.
         let is_rolling = view.state.recovery().is_some() && service.rollout.as_deref().is_some_and(Rollout::is_running);
         let mut running = by_slot
@@ -186,15 +189,14 @@ impl<'a> PlanBuilder<'a> {
 
     /// Whether new replicas may have the revision.
     pub(crate) fn is_runnable(&self, revision: u32) -> bool {
-        let is_own = |record: &RevisionRecord| {
-            revision == self.service.revision || !record.spec.labels.contains_key(LABEL_FOREIGN)
-        };
-        self.runnable.contains(&revision)
-            && self
-                .view
-                .state
-                .revision_of(self.service.id, revision)
-                .is_some_and(is_own)
+        self.runnable.contains(&revision) && self.is_own_revision(revision)
+    }
+
+    /// Whether the service may create replicas of a revision. An adopted one counts only while it is the current revision.
+    fn is_own_revision(&self, revision: u32) -> bool {
+        let record = self.view.state.revision_of(self.service.id, revision);
+        record
+            .is_some_and(|record| revision == self.service.revision || !record.spec.labels.contains_key(LABEL_FOREIGN))
     }
 
     /// Returns what blocks a new replica of `revision`, if anything.
@@ -213,7 +215,7 @@ impl<'a> PlanBuilder<'a> {
             return Some(Arc::new(gate));
         }
         let spec = self.spec_of(revision);
-        let gate = pod_claims::slot_gate(self.view.state, (self.service, spec), slot)
+        let gate = pod_claims::slot_gate(self.view.state, ServiceRevision::new(self.service, spec), slot)
             .or_else(|| pod_claims::ephemeral_gate(self.view.state, spec, replica, slot))?;
         self.requeue_at(self.view.now.after(CLAIM_RECHECK_INTERVAL));
         Some(Arc::new(gate))
@@ -306,8 +308,7 @@ impl<'a> PlanBuilder<'a> {
     /// Returns why the limits of the namespace do not allow a new replica in the slot. One that only takes over from a replica that has
     /// to move is allowed, because `slot` has decided that it must.
     pub(crate) fn refusal(&mut self, slot: Slot, revision: u32) -> Option<Refusal> {
-        let is_moving = |replica: &&Replica| replica.is_active() && replica.revision == revision;
-        if !self.service.spec.behavior.limits_bind_replicas || self.slot(slot).iter().any(is_moving) {
+        if !self.service.spec.behavior.limits_bind_replicas || self.has_active_replica(slot, revision) {
             return None;
         }
         let state = self.view.state;
@@ -323,6 +324,13 @@ impl<'a> PlanBuilder<'a> {
             true => allowance.check_room(spec).err(),
             false => allowance.check(spec).err(),
         }
+    }
+
+    /// Whether the slot has an active replica of the revision, so that a new one would only take over from it.
+    fn has_active_replica(&self, slot: Slot, revision: u32) -> bool {
+        self.slot(slot)
+            .iter()
+            .any(|replica| replica.is_active() && replica.revision == revision)
     }
 
     /// Whether the quotas have no room for a second replica beside this one. The service is then queued when that may have changed.
@@ -590,7 +598,6 @@ impl<'a> PlanBuilder<'a> {
             // The controller may commit only the start of a plan.
             self.plan.ops.insert(0, rewrite);
         }
-        let may_leave_data = |request: &Request| !request.volumes_on.is_empty() && !request.spec.is_pinned();
         if self.plan.place.iter().any(may_leave_data) {
             // The service may be pinned by the time this is committed.
             self.require_unchanged_service();
@@ -615,7 +622,8 @@ impl<'a> PlanBuilder<'a> {
         };
         let slot = replica.slot;
         let predecessor = self.has_data(replica).then(|| self.last_user(slot)).flatten();
-        let (mut volumes_on, mut volumes) = volumes::demand(self.view.state, (self.service, spec), slot, predecessor);
+        let revision = ServiceRevision::new(self.service, spec);
+        let (mut volumes_on, mut volumes) = volumes::demand(self.view.state, revision, slot, predecessor);
         pod_claims::restrict(self.view.state, spec, replica, &mut volumes);
         // No record locates a submitted volume.
         if let Some(previous) = predecessor.filter(|previous| !previous.extra.submitted_volumes.is_empty()) {
@@ -692,107 +700,31 @@ impl<'a> PlanBuilder<'a> {
     pub(crate) fn would_free_node(&self, old_replica: &Replica, revision: u32) -> bool {
         let node = old_replica.node.and_then(|id| self.view.state.node(id));
         let spec = self.spec_of(revision);
-        node.is_some_and(|node| {
-            node.is_schedulable_for(&spec.placement) && eligible(node, spec, self.tenant, None).is_ok()
-        })
+        node.is_some_and(|node| self.can_place_on(node, spec))
+    }
+
+    /// Whether the node accepts new replicas of the spec and satisfies its constraints, regardless of free capacity.
+    pub(crate) fn can_place_on(&self, node: &Node, spec: &ServiceSpec) -> bool {
+        node.is_schedulable_for(&spec.placement) && eligible(node, spec, self.tenant, None).is_ok()
     }
 
     /// Whether a replica must not be placed yet, because it could start on data that its predecessor still writes to.
     pub(crate) fn awaits_predecessor(&self, pending: &Replica) -> bool {
-        let is_blocking =
-            |replica: &&Replica| replica.holds_resources() && self.would_free_node(replica, pending.revision);
         pending.node.is_none()
             && self.is_single_writer(pending.slot, pending.revision)
-            && self.slot(pending.slot).iter().any(is_blocking)
-    }
-
-    /// Whether the replica uses node-local storage.
-    fn has_data(&self, replica: &Replica) -> bool {
-        let spec = self.effective_spec(replica);
-        spec.has_local_data() || spec.has_writable_copies()
-    }
-
-    /// Returns the slot's latest replica that used its named volumes, which locates the data. If none is known to have
-    /// started, falls back to one that may have. Replicas on removed nodes are ignored.
-    fn last_user(&self, slot: Slot) -> Option<&'a Replica> {
-        let replicas = self.slot(slot);
-        let has_node = |replica: &Replica| replica.node.is_some_and(|node| self.view.state.node(node).is_some());
-        let latest = |used: fn(&Replica) -> bool| {
-            let users = replicas
+            && self
+                .slot(pending.slot)
                 .iter()
-                .rev()
-                .filter(|replica| used(replica) && has_node(replica));
-            users.copied().find(|replica| self.has_data(replica))
-        };
-        latest(|replica| replica.observed.started_at.is_some())
-            .or_else(|| latest(|replica| !replica.observed.phase.is_terminal()))
+                .any(|replica| replica.holds_resources() && self.would_free_node(replica, pending.revision))
     }
+}
 
-    /// Whether it is the last user of its slot's volumes. It is kept, so that `gantry volume prune` regards them as in use.
-    pub(crate) fn locates_data(&self, replica: &Replica) -> bool {
-        // A replica that was assigned but has not reported yet may already have used the data.
-        let observed = &replica.observed;
-        let may_have = replica.node.is_some() && observed.started_at.is_none() && !observed.phase.is_terminal();
-        // A global job runs once per node, so its slot is not filled again.
-        self.service.spec.mode != Mode::GlobalJob
-            && self.has_data(replica)
-            && (may_have || self.last_user(replica.slot).is_some_and(|user| user.id == replica.id))
-    }
-
-    /// Whether the slot's previous replica was preempted, in which case this one waits instead of preempting.
-    fn was_preempted(&self, replica: &Replica) -> bool {
-        let others = self.slot(replica.slot).iter().rev();
-        let mut before = others.filter(|other| other.id != replica.id);
-        before
-            .next()
-            .is_some_and(|previous| previous.desired_reason.is(StopCause::Preempted))
-    }
-
-    /// Returns the nodes that rejected the slot's earlier replicas of this revision, and the node it is relocating
-    /// from. After many rejections, also includes the nodes that rejected other slots, because the slot's own history
-    /// is truncated.
-    fn avoided_nodes(&self, slot: Slot, revision: u32) -> Vec<NodeId> {
-        let leaves = |replica: &Replica| replica.is_active() && replica.relocation_reason().is_some();
-        let replicas = || self.slot(slot).iter();
-        let by_slot = replicas().filter(|replica| is_rejected(replica) && replica.revision == revision);
-        let by_slot: BTreeSet<NodeId> = by_slot.filter_map(|replica| replica.node).collect();
-        let by_service = self
-            .rejected
-            .get(&revision)
-            .filter(|_| by_slot.len() >= HISTORY_PER_SLOT);
-        let by_service = by_service.into_iter().flatten().map(|(node, _)| *node);
-        let left = replicas()
-            .filter(|replica| leaves(replica))
-            .filter_map(|replica| replica.node);
-        let nodes: BTreeSet<NodeId> = left.chain(by_service).chain(by_slot).collect();
-        nodes.into_iter().collect()
-    }
-
-    /// Returns each node's latest rejected replica of the current revision. These records identify the nodes that
-    /// cannot run it.
-    pub(crate) fn latest_rejected(&self) -> BTreeSet<ReplicaId> {
-        let rejected = self.rejected.get(&self.service.revision);
-        rejected.into_iter().flatten().map(|(_, replica)| *replica).collect()
-    }
+/// Whether the request prefers the nodes of its data, but may be placed elsewhere.
+fn may_leave_data(request: &Request) -> bool {
+    !request.volumes_on.is_empty() && !request.spec.is_pinned()
 }
 
 fn stored_spec<'a>(view: &View<'a>, service: &'a Service, revision: u32) -> &'a Arc<ServiceSpec> {
     let kept = view.state.revision_of(service.id, revision);
     kept.map_or(&service.spec, |record| &record.spec)
-}
-
-fn is_rejected(replica: &Replica) -> bool {
-    replica.observed.phase == Phase::Rejected
-}
-
-fn rejected(by_slot: &ReplicasBySlot<'_>) -> BTreeMap<u32, BTreeMap<NodeId, ReplicaId>> {
-    let mut all: Vec<&&Replica> = by_slot.all().iter().filter(|replica| is_rejected(replica)).collect();
-    all.sort_by_key(|replica| (replica.created_at, replica.id));
-    let mut rejected: BTreeMap<u32, BTreeMap<NodeId, ReplicaId>> = BTreeMap::new();
-    for replica in all {
-        if let Some(node) = replica.node {
-            rejected.entry(replica.revision).or_default().insert(node, replica.id);
-        }
-    }
-    rejected
 }

@@ -89,19 +89,27 @@ fn days(first: Date) -> impl Iterator<Item = Date> {
 }
 
 fn matches(schedule: &CronSchedule, date: Date) -> bool {
-    let unsigned = |value: i8| u32::try_from(value).unwrap_or_default();
     let weekday = unsigned(date.weekday().to_sunday_zero_offset());
     schedule.matches_month(unsigned(date.month())) && schedule.matches_day(unsigned(date.day()), weekday)
 }
 
+/// Converts a field of a date, which is never negative, to the type of a schedule's fields.
+fn unsigned(value: i8) -> u32 {
+    u32::try_from(value).unwrap_or_default()
+}
+
 fn times(schedule: &CronSchedule, date: Date) -> impl Iterator<Item = DateTime> {
-    let small = |value: u32| i8::try_from(value).unwrap_or_default();
     let hours = schedule.hours();
     hours.flat_map(move |hour| {
         schedule
             .minutes()
-            .map(move |minute| date.to_datetime(time(small(hour), small(minute), 0, 0)))
+            .map(move |minute| date.to_datetime(time(signed(hour), signed(minute), 0, 0)))
     })
+}
+
+/// Converts an hour or a minute of a schedule, which is below 60, to the type of a time's fields.
+fn signed(value: u32) -> i8 {
+    i8::try_from(value).unwrap_or_default()
 }
 
 /// Returns the instants that a local time maps to, in order.

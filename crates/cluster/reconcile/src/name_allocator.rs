@@ -55,11 +55,10 @@ fn is_taken(state: &State, namespace: &Name, name: &str) -> bool {
         kind: "pods".into(),
     };
     let submitted = ResourceKey::new(Kind::Generic, namespace.as_str(), name).with_type(Some(pods));
-    let is_adopted = |name| state.replicas_adopted_as(namespace.clone(), name).next().is_some();
     name.rsplit('-')
         .next()
         .is_some_and(|suffix| suffix.parse::<u32>().is_ok())
         || state.replica_generated_as(namespace, name).is_some()
         || state.resource(&submitted).is_some()
-        || Name::long(name).is_ok_and(is_adopted)
+        || Name::long(name).is_ok_and(|name| state.replicas_adopted_as(namespace.clone(), name).next().is_some())
 }

@@ -9,16 +9,13 @@ use gantry_model::limits::ALLOCATION_STEPS_MAX;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{Node, Service, ServiceNetwork};
 use gantry_model::resource::{FrontendNetwork, FrontendSpec, FrontendStatus};
-use gantry_model::spec::{
-    EndpointMode, NetworkAttachment, PORT_AUTO_MAX, PORT_AUTO_MIN, PolicyPorts, PortSpec, Protocol, ServiceSpec,
-};
+use gantry_model::spec::{EndpointMode, NetworkAttachment, PolicyPorts, PortSpec, Protocol, ServiceSpec};
 use gantry_model::{ApiError, Cause, Name, ServiceId, SmallMap, pools};
 use gantry_state::{Claimant, Frontend, State};
 
+use super::port_numbers::{Candidates, PortKey, PortRequest, overlaps, ranges, subtract};
 use super::reserved::ReservedPorts;
 use super::{floating, withheld};
-
-type PortKey = (Protocol, u16, Option<IpAddr>);
 
 /// What gets a VIP of its own.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -29,12 +26,13 @@ enum VipScope {
     Network,
 }
 
-/// The first and last number of each range from which a port is chosen.
-struct Candidates {
-    /// At least one. A service keeps a number that it has in these.
-    all: Vec<(u16, u16)>,
-    /// The parts that are not reserved for an isolated namespace, from which a new number is taken.
-    unreserved: Vec<(u16, u16)>,
+/// A service or frontend that needs names and VIPs on its networks.
+struct AttachRequest<'a> {
+    name: &'a Name,
+    mode: EndpointMode,
+    /// Its stored version, whose VIPs it keeps.
+    existing: Option<Frontend<'a>>,
+    vips: VipScope,
 }
 
 /// Tracks the addresses and ports of stored services and of services being admitted.
@@ -113,7 +111,9 @@ impl<'a> AddressAllocator<'a> {
             }
         }
         let stored = self.state.frontend(id).into_iter().flat_map(Frontend::exclusive_ports);
-        let stored: BTreeMap<_, _> = stored.map(|port| ((port.target, port.protocol), key(port))).collect();
+        let stored: BTreeMap<_, _> = stored
+            .map(|port| ((port.target, port.protocol), PortKey::of(port)))
+            .collect();
         let former = |port: &PortSpec| stored.get(&(port.target, port.protocol)).copied().flatten();
         let mut numbered = ports.to_vec();
         // Container ports that were published before choose first, so that adding or reordering ports renumbers none of them.
@@ -122,11 +122,15 @@ impl<'a> AddressAllocator<'a> {
         for port in by_priority {
             let is_exclusive = port.is_exclusive();
             if port.published.is_none() || port.published_last.is_some() {
-                let candidates = self.candidates(port, namespace);
-                port.published = Some(self.number(object, (port, &candidates), former(port), &mut own)?);
+                let request = PortRequest {
+                    port,
+                    candidates: self.candidates(port, namespace),
+                    former: former(port),
+                };
+                port.published = Some(self.number(object, &request, &mut own)?);
                 port.published_last = None;
             }
-            if let Some(key) = key(port).filter(|_| is_exclusive) {
+            if let Some(key) = PortKey::of(port).filter(|_| is_exclusive) {
                 self.claim_port(object, id, key)?;
                 own.remove(&key);
             }
@@ -166,7 +170,7 @@ impl<'a> AddressAllocator<'a> {
         if self.decided.insert(id)
             && let Some(stored) = self.state.frontend(id)
         {
-            own.extend(stored.exclusive_ports().filter_map(key));
+            own.extend(stored.exclusive_ports().filter_map(PortKey::of));
             is_freed |= !stored.published.is_empty();
         }
         if is_freed {
@@ -179,25 +183,27 @@ impl<'a> AddressAllocator<'a> {
     fn number(
         &mut self,
         object: &str,
-        (port, candidates): (&PortSpec, &Candidates),
-        former: Option<PortKey>,
+        request: &PortRequest<'_>,
         own: &mut BTreeSet<PortKey>,
     ) -> Result<u16, ApiError> {
+        let PortRequest {
+            port,
+            candidates,
+            former,
+        } = request;
         let ranges = &candidates.all;
-        let in_range = |key: &PortKey| {
-            key.0 == port.protocol && ranges.iter().any(|(first, last)| (*first..=*last).contains(&key.1))
-        };
-        let former = former.filter(|key| own.contains(key) && in_range(key));
-        let others = ranges
-            .iter()
-            .flat_map(|(first, _)| own.range((port.protocol, *first, None)..).copied().take_while(in_range));
+        let former = former.filter(|key| own.contains(key) && request.is_in_range(key));
+        let others = ranges.iter().flat_map(|(first, _)| {
+            let from_first = own.range(PortKey::wildcard(port.protocol, *first)..).copied();
+            from_first.take_while(|key| request.is_in_range(key))
+        });
         let kept = former
             .into_iter()
             .chain(others)
-            .find(|key| self.is_usable(&(port.protocol, key.1, port.host_ip)));
+            .find(|key| self.is_usable(&PortKey::with_number(port, key.number)));
         if let Some(key) = kept {
             own.remove(&key);
-            return Ok(key.1);
+            return Ok(key.number);
         }
         let free = candidates
             .unreserved
@@ -221,7 +227,7 @@ impl<'a> AddressAllocator<'a> {
             let Some(number) = u16::try_from(next).ok().filter(|number| *number <= last) else {
                 break None;
             };
-            let key = (port.protocol, number, port.host_ip);
+            let key = PortKey::with_number(port, number);
             next = match self.skips.get(&key) {
                 Some(later) => *later,
                 None if self.is_usable(&key) => break Some(number),
@@ -234,30 +240,33 @@ impl<'a> AddressAllocator<'a> {
     }
 
     fn is_usable(&self, key: &PortKey) -> bool {
-        self.conflict(key).is_none() && !self.reserved.contains(key.0, key.1)
+        self.conflict(key).is_none() && !self.reserved.contains(key.protocol, key.number)
     }
 
     /// Returns the service that publishes the port on an overlapping address.
     fn conflict(&self, key: &PortKey) -> Option<String> {
         self.count_step();
-        let (protocol, number, address) = *key;
-        let wildcard = (protocol, number, None);
-        let pending = if address.is_some() {
+        let wildcard = PortKey::wildcard(key.protocol, key.number);
+        let pending = if key.address.is_some() {
             self.ports.get(&wildcard).or_else(|| self.ports.get(key))
         } else {
-            let all = wildcard..=(protocol, number, Some(IpAddr::from([u16::MAX; 8])));
-            self.ports.range(all).next().map(|(_, owner)| owner)
+            let last = PortKey {
+                address: Some(IpAddr::from([u16::MAX; 8])),
+                ..wildcard
+            };
+            self.ports.range(wildcard..=last).next().map(|(_, owner)| owner)
         };
-        let stored = || {
-            self.state
-                .publishers(protocol, number)
-                .filter(|(service, _)| !self.decided.contains(&service.id))
-                .inspect(|_| self.count_step())
-                .find(|(_, other)| overlaps(address, *other))
-        };
-        pending
-            .cloned()
-            .or_else(|| stored().map(|(service, _)| service.object()))
+        pending.cloned().or_else(|| self.stored_conflict(key))
+    }
+
+    /// Returns the stored service that publishes the port on an overlapping address, unless its ports have been released.
+    fn stored_conflict(&self, key: &PortKey) -> Option<String> {
+        self.state
+            .publishers(key.protocol, key.number)
+            .filter(|(service, _)| !self.decided.contains(&service.id))
+            .inspect(|_| self.count_step())
+            .find(|(_, other)| overlaps(key.address, *other))
+            .map(|(service, _)| service.object())
     }
 
     fn count_step(&self) {
@@ -277,7 +286,7 @@ impl<'a> AddressAllocator<'a> {
 
     fn claim_port(&mut self, object: &str, id: ServiceId, key: PortKey) -> Result<(), ApiError> {
         if let Some(owner) = self.conflict(&key) {
-            let reason = format!("port {}/{} is already published by {owner}", key.1, key.0);
+            let reason = format!("port {}/{} is already published by {owner}", key.number, key.protocol);
             return Err(ApiError::conflict(object, reason)
                 .caused_by(Cause::Setting("ports".to_string()))
                 .hint("publish another port, or delete that service"));
@@ -301,12 +310,13 @@ impl<'a> AddressAllocator<'a> {
     ) -> Result<SmallMap<String, ServiceNetwork>, ApiError> {
         let existing = existing.and_then(|service| Claimant::from(service).frontend());
         let attachments = spec.networks.values();
-        self.attach_all(
-            object,
-            (name, spec.endpoint_mode),
-            attachments,
-            (existing, VipScope::Service),
-        )
+        let request = AttachRequest {
+            name,
+            mode: spec.endpoint_mode,
+            existing,
+            vips: VipScope::Service,
+        };
+        self.attach_all(object, request, attachments)
     }
 
     /// Assigns the names, VIPs, floating address and published ports of a stored frontend, like [`Self::attach`] and [`Self::ports`].
@@ -322,7 +332,7 @@ impl<'a> AddressAllocator<'a> {
             .unwrap_or_else(|_| existing.and_then(|stored| stored.floating_address));
         let mut published = self.ports(&object, claimant.id, claimant.namespace, &spec.published)?;
         if let Some(port) = spec.traffic.health_check_port {
-            self.claim_port(&object, claimant.id, (Protocol::Tcp, port, None))?;
+            self.claim_port(&object, claimant.id, PortKey::wildcard(Protocol::Tcp, port))?;
         }
         if let Some(address) = floating_address {
             published.extend(spec.ports.iter().map(|mapping| PortSpec {
@@ -330,36 +340,37 @@ impl<'a> AddressAllocator<'a> {
                 ..mapping.published(mapping.port)
             }));
         }
+        let request = AttachRequest {
+            name: claimant.name,
+            mode: spec.endpoint_mode,
+            existing,
+            vips: VipScope::Network,
+        };
         Ok(FrontendStatus {
             floating_address,
             loopback_ports: existing.map(|stored| stored.loopback_ports.clone()).unwrap_or_default(),
             published,
-            networks: self.attach_all(
-                &object,
-                (claimant.name, spec.endpoint_mode),
-                attachments.iter(),
-                (existing, VipScope::Network),
-            )?,
+            networks: self.attach_all(&object, request, attachments.iter())?,
         })
     }
 
     fn attach_all<'b>(
         &mut self,
         object: &str,
-        (name, mode): (&Name, EndpointMode),
+        request: AttachRequest<'_>,
         attachments: impl Iterator<Item = &'b NetworkAttachment>,
-        (existing, vips): (Option<Frontend<'_>>, VipScope),
     ) -> Result<SmallMap<String, ServiceNetwork>, ApiError> {
+        let AttachRequest {
+            name,
+            mode,
+            existing,
+            vips,
+        } = request;
         let attachments: Vec<&NetworkAttachment> = attachments.collect();
-        let is_static = |vip: &Ipv4Addr| {
-            attachments
-                .iter()
-                .any(|attachment| attachment.ipv4_address == Some(*vip))
-        };
         let stored = existing.into_iter().flat_map(|frontend| frontend.networks.values());
         let mut shared_vip = stored
             .filter_map(|network| network.vip)
-            .find(|vip| self.is_in_pool(*vip) && !is_static(vip));
+            .find(|vip| self.is_in_pool(*vip) && !is_static(&attachments, *vip));
         let mut networks = SmallMap::new();
         for attachment in attachments.iter().copied() {
             let mut names = vec![name.to_string()];
@@ -429,57 +440,15 @@ impl<'a> AddressAllocator<'a> {
         own: Option<ServiceId>,
         attachment: &NetworkAttachment,
     ) -> Result<(), ApiError> {
-        let refused = |address: IpAddr, reason: String| {
-            Err(
-                ApiError::conflict(object, format!("cannot use address {address}: {reason}"))
-                    .hint("choose an address from an unused subnet"),
-            )
-        };
-        if let Some(address) = attachment.ipv4_address {
-            let cluster = self.state.cluster();
-            if let Some(pool) = cluster.and_then(|cluster| pools::containing(&cluster.config.replica_pools, address)) {
-                return refused(address.into(), format!("it is in the replica pool {pool}"));
-            }
-            if cluster.is_some_and(|cluster| cluster.config.floating_pool.contains(&address)) {
-                return refused(address.into(), "it is in the floating pool".to_string());
-            }
-            // Any editor may ask for an address of the service pool, which must not take the traffic for a machine.
-            let is_held = self
-                .state
-                .claimants_of_vip(address.into())
-                .any(|holder| Some(holder.id) == own);
-            if self.is_in_pool(address) && !is_held {
-                let [_, allocatable] = self.vip_ranges.get_or_init(|| self.find_vip_ranges());
-                if pools::containing(allocatable, address).is_none() {
-                    let reason = "a node routes it to another network, or its ServiceCIDR is being deleted";
-                    return refused(address.into(), reason.to_string());
-                }
-                if withheld::is_reserved(self.state, address) {
-                    return refused(address.into(), "an IPAddress reserves it".to_string());
-                }
-            }
-            // Traffic for that node, or another host on its subnet, would reach the service instead.
-            let subnet = attachment.subnet.unwrap_or(Ipv4Net::new(address, 32));
-            if let Some(node) = self.state.nodes().find(|node| is_on_subnet(node, subnet)) {
-                let reason = format!("node {} is on the same subnet", node.name);
-                return refused(address.into(), reason);
-            }
-            let mut containers = self.state.nodes().flat_map(|node| &node.facts.attached);
-            if let Some(container) = containers.find(|container| container.static_address == Some(address)) {
-                return refused(address.into(), format!("already used by container {}", container.name));
-            }
+        if let Some(address) = attachment.ipv4_address
+            && let Some(reason) = self.ipv4_obstacle(address, attachment.subnet, own)
+        {
+            return Err(address_conflict(object, address.into(), &reason));
         }
         let ipv4 = attachment.ipv4_address.map(IpAddr::V4);
         for address in ipv4.into_iter().chain(attachment.ipv6_address.map(IpAddr::V6)) {
-            let is_other = |holder: &Claimant<'_>| Some(holder.id) != own && !self.decided.contains(&holder.id);
-            let stored = || {
-                self.state
-                    .claimants_of_vip(address)
-                    .find(is_other)
-                    .map(Claimant::object)
-            };
-            if let Some(owner) = self.static_addresses.get(&address).cloned().or_else(stored) {
-                return refused(address, format!("already used by {owner}"));
+            if let Some(owner) = self.other_owner(address, own) {
+                return Err(address_conflict(object, address, &format!("already used by {owner}")));
             }
             self.static_addresses.insert(address, object.to_string());
             if let IpAddr::V4(address) = address
@@ -489,6 +458,53 @@ impl<'a> AddressAllocator<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Returns why a service cannot have a static IPv4 address, apart from the claims of other services.
+    fn ipv4_obstacle(&self, address: Ipv4Addr, subnet: Option<Ipv4Net>, own: Option<ServiceId>) -> Option<String> {
+        let cluster = self.state.cluster();
+        if let Some(pool) = cluster.and_then(|cluster| pools::containing(&cluster.config.replica_pools, address)) {
+            return Some(format!("it is in the replica pool {pool}"));
+        }
+        if cluster.is_some_and(|cluster| cluster.config.floating_pool.contains(&address)) {
+            return Some("it is in the floating pool".to_string());
+        }
+        // Any editor may ask for an address of the service pool, which must not take the traffic for a machine.
+        let is_held = self
+            .state
+            .claimants_of_vip(address.into())
+            .any(|holder| Some(holder.id) == own);
+        if self.is_in_pool(address) && !is_held {
+            let [_, allocatable] = self.vip_ranges.get_or_init(|| self.find_vip_ranges());
+            if pools::containing(allocatable, address).is_none() {
+                let reason = "a node routes it to another network, or its ServiceCIDR is being deleted";
+                return Some(reason.to_string());
+            }
+            if withheld::is_reserved(self.state, address) {
+                return Some("an IPAddress reserves it".to_string());
+            }
+        }
+        // Traffic for that node, or another host on its subnet, would reach the service instead.
+        let subnet = subnet.unwrap_or(Ipv4Net::new(address, 32));
+        if let Some(node) = self.state.nodes().find(|node| is_on_subnet(node, subnet)) {
+            return Some(format!("node {} is on the same subnet", node.name));
+        }
+        let mut containers = self.state.nodes().flat_map(|node| &node.facts.attached);
+        if let Some(container) = containers.find(|container| container.static_address == Some(address)) {
+            return Some(format!("already used by container {}", container.name));
+        }
+        None
+    }
+
+    /// Returns the other service that has a static address: one that is being admitted, or a stored one that is not.
+    fn other_owner(&self, address: IpAddr, own: Option<ServiceId>) -> Option<String> {
+        if let Some(owner) = self.static_addresses.get(&address) {
+            return Some(owner.clone());
+        }
+        self.state
+            .claimants_of_vip(address)
+            .find(|holder| Some(holder.id) != own && !self.decided.contains(&holder.id))
+            .map(Claimant::object)
     }
 
     /// Returns the first free VIP from an offset derived from the service's name. Concurrently admitted services thus
@@ -530,47 +546,23 @@ impl<'a> AddressAllocator<'a> {
     }
 }
 
+/// Returns the error for a static address that cannot be used.
+fn address_conflict(object: &str, address: IpAddr, reason: &str) -> ApiError {
+    ApiError::conflict(object, format!("cannot use address {address}: {reason}"))
+        .hint("choose an address from an unused subnet")
+}
+
+/// Whether one of the attachments requests this address.
+fn is_static(attachments: &[&NetworkAttachment], vip: Ipv4Addr) -> bool {
+    attachments
+        .iter()
+        .any(|attachment| attachment.ipv4_address == Some(vip))
+}
+
 /// Whether the node's own address is in the subnet.
 fn is_on_subnet(node: &Node, subnet: Ipv4Net) -> bool {
     let own = node.address.parse::<SocketAddr>().map(|address| address.ip());
     matches!(own, Ok(IpAddr::V4(own)) if subnet.contains(own))
-}
-
-/// Whether a port cannot be published on both addresses. `None` stands for all addresses.
-fn overlaps(address: Option<IpAddr>, other: Option<IpAddr>) -> bool {
-    other.is_none() || address.is_none() || other == address
-}
-
-fn key(port: &PortSpec) -> Option<PortKey> {
-    Some((port.protocol, port.published?, port.host_ip))
-}
-
-/// Returns the first and last number of each range from which a port is chosen; at least one. `given` are the ports of an isolated
-/// namespace. If it has none, admission refuses the number from the usual range.
-fn ranges(port: &PortSpec, given: &[PolicyPorts]) -> Vec<(u16, u16)> {
-    if let (Some(first), Some(last)) = (port.published, port.published_last) {
-        return vec![(first, last)];
-    }
-    let of_protocol = given.iter().filter(|range| range.protocol == port.protocol);
-    let mut ranges: Vec<(u16, u16)> = of_protocol.map(|range| (range.first, range.last)).collect();
-    if ranges.is_empty() {
-        ranges.push((PORT_AUTO_MIN, PORT_AUTO_MAX));
-    }
-    ranges
-}
-
-/// Returns what remains of the ranges without the numbers of `removed`.
-fn subtract(ranges: &[(u16, u16)], removed: PolicyPorts) -> Vec<(u16, u16)> {
-    let mut remaining = Vec::new();
-    for &(first, last) in ranges {
-        if first < removed.first {
-            remaining.push((first, last.min(removed.first - 1)));
-        }
-        if last > removed.last {
-            remaining.push((first.max(removed.last + 1), last));
-        }
-    }
-    remaining
 }
 
 #[cfg(test)]

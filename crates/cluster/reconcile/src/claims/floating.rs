@@ -22,16 +22,12 @@ pub fn floating_address(
     };
     let pool = &cluster.config.floating_pool;
     let hint = "add addresses with `gantry cluster update --add-floating-pool RANGE`";
-    let other_owner = |address: Ipv4Addr| {
-        let mut owners = state.claimants_of_vip(address.into());
-        owners.find(|owner| owner.id != claimant.id)
-    };
     if let Some(address) = traffic.requested_floating_address {
         if !pool.contains(&address) {
             let reason = format!("address {address} is not in the floating pool ({})", describe(pool));
             return Err(ApiError::invalid(claimant.object(), reason).hint(hint));
         }
-        return match other_owner(address) {
+        return match other_owner(state, claimant, address) {
             None => Ok(Some(address)),
             Some(owner) => {
                 let reason = format!("floating address {address} belongs to {}", owner.object());
@@ -42,7 +38,11 @@ pub fn floating_address(
         };
     }
     let kept = state.frontend(claimant.id).and_then(|stored| stored.floating_address);
-    let found = kept.or_else(|| pool.iter().copied().find(|address| other_owner(*address).is_none()));
+    let found = kept.or_else(|| {
+        pool.iter()
+            .copied()
+            .find(|address| other_owner(state, claimant, *address).is_none())
+    });
     if found.is_some() || pool.is_empty() {
         return Ok(found);
     }
@@ -50,4 +50,10 @@ pub fn floating_address(
     Err(ApiError::exhausted(claimant.object(), reason)
         .caused_by(Cause::NoAddress)
         .hint(hint))
+}
+
+/// Returns the owner of an address, unless that is the claimant itself.
+fn other_owner<'a>(state: &'a State, claimant: Claimant<'_>, address: Ipv4Addr) -> Option<Claimant<'a>> {
+    let mut owners = state.claimants_of_vip(address.into());
+    owners.find(|owner| owner.id != claimant.id)
 }

@@ -24,10 +24,7 @@ pub(super) fn check_ingress<'a>(
         return Ok(());
     }
     let ports: BTreeSet<u16> = state.nodes().flat_map(|node| &node.facts.ingress).copied().collect();
-    let is_relevant = |claimant: &Claimant<'_>| {
-        !claimant.is_deleting() && (has_rules(*claimant) || !taken_ports(*claimant, &ports).is_empty())
-    };
-    if !decided.values().any(is_relevant) {
+    if !decided.values().any(|claimant| may_conflict(*claimant, &ports)) {
         return Ok(());
     }
     // Only a claimant that publishes an ingress port conflicts with all rules.
@@ -44,14 +41,22 @@ pub(super) fn check_ingress<'a>(
     let others = others
         .into_iter()
         .filter(|claimant| !decided.contains_key(&claimant.id));
-    let relevant: Vec<Claimant<'_>> = decided.values().copied().chain(others).filter(is_relevant).collect();
+    let relevant: Vec<Claimant<'_>> = decided
+        .values()
+        .copied()
+        .chain(others)
+        .filter(|claimant| may_conflict(*claimant, &ports))
+        .collect();
     let all_routed: Vec<Claimant<'_>> = relevant
         .iter()
         .copied()
         .filter(|claimant| has_rules(*claimant))
         .collect();
-    let is_new = |claimant: &Claimant<'_>| !state.claimant(claimant.id).is_some_and(has_rules);
-    let newly_routed: Vec<Claimant<'_>> = all_routed.iter().copied().filter(is_new).collect();
+    let newly_routed: Vec<Claimant<'_>> = all_routed
+        .iter()
+        .copied()
+        .filter(|claimant| !state.claimant(claimant.id).is_some_and(has_rules))
+        .collect();
     for publisher in &relevant {
         let now = taken_ports(*publisher, &ports);
         let before = state.claimant(publisher.id).map(|stored| taken_ports(stored, &ports));
@@ -74,6 +79,11 @@ pub(super) fn check_ingress<'a>(
         }
     }
     Ok(())
+}
+
+/// Whether a claimant can be part of a conflict: it has ingress rules, or publishes one of the ingress `ports`.
+fn may_conflict(claimant: Claimant<'_>, ports: &BTreeSet<u16>) -> bool {
+    !claimant.is_deleting() && (has_rules(claimant) || !taken_ports(claimant, ports).is_empty())
 }
 
 /// Returns those of the ingress's `ports` whose traffic the claimant would receive.

@@ -4,6 +4,7 @@
 mod addresses;
 mod floating;
 mod ingress;
+mod port_numbers;
 mod reserved;
 mod routes;
 mod withheld;
@@ -37,12 +38,16 @@ pub fn check_conflicts<'a>(state: &'a State, decided: impl IntoIterator<Item = C
 /// Returns the preconditions for storing the claimant: its claims must still be free, since a concurrent writer may have
 /// chosen the same ones.
 pub fn unclaimed<'a>(state: &State, claimant: Claimant<'a>) -> impl Iterator<Item = Precondition> + use<'a> {
-    let is_alike = |stored: Claimant<'_>| {
-        stored.frontend().map(|frontend| frontend.published) == claimant.frontend().map(|frontend| frontend.published)
-            && Claim::of(stored).eq(Claim::of(claimant))
-    };
-    let is_new = !state.claimant(claimant.id).is_some_and(is_alike);
+    let is_new = !state
+        .claimant(claimant.id)
+        .is_some_and(|stored| has_same_claims(stored, claimant));
     let since = state.revision();
     let claims = Claim::of(claimant).filter(move |_| is_new);
     claims.map(move |claim| Precondition::Unclaimed { claim, since })
+}
+
+/// Whether two versions of a claimant have the same published ports and the same claims.
+fn has_same_claims(stored: Claimant<'_>, claimant: Claimant<'_>) -> bool {
+    stored.frontend().map(|frontend| frontend.published) == claimant.frontend().map(|frontend| frontend.published)
+        && Claim::of(stored).eq(Claim::of(claimant))
 }

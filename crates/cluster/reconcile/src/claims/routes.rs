@@ -10,6 +10,13 @@ use gantry_state::{Claimant, State};
 /// Maximum number of services and routes with one match. A change of one of them resends all.
 const OVERLAPPING_MAX: usize = 16;
 
+/// A rule whose match is being claimed.
+struct ClaimedRule<'a> {
+    rule: &'a IngressRule,
+    /// The rule as an error shows it, because the error of an automatic rollback becomes an event.
+    shown: &'a IngressRule,
+}
+
 /// Tracks the ingress rules of stored services and of services being admitted.
 pub struct RouteAllocator<'a> {
     state: &'a State,
@@ -46,7 +53,8 @@ impl<'a> RouteAllocator<'a> {
             admitted.insert(id);
             let count = admitted.len();
             let shown = spec.public_rule(rule);
-            self.check(object, (rule, &shown), count, &|other| other.namespace == namespace)?;
+            let claimed = ClaimedRule { rule, shown: &shown };
+            self.check(object, claimed, count, &|other| other.namespace == namespace)?;
         }
         Ok(())
     }
@@ -59,22 +67,21 @@ impl<'a> RouteAllocator<'a> {
         self.released.insert(route.id);
         let object = route.object();
         for rule in route.default_rules() {
-            self.check(&object, (rule, rule), 1, &|other| route.may_overlap(other))?;
+            let claimed = ClaimedRule { rule, shown: rule };
+            self.check(&object, claimed, 1, &|other| route.may_overlap(other))?;
         }
         Ok(())
     }
 
-    /// `admitted` is the number of those being admitted that have the rule's match. The error has the rule as it is `shown`, because
-    /// that of an automatic rollback becomes an event.
+    /// `admitted` is the number of those being admitted that have the rule's match.
     fn check(
         &self,
         object: &str,
-        (rule, shown): (&IngressRule, &IngressRule),
+        ClaimedRule { rule, shown }: ClaimedRule<'_>,
         admitted: usize,
         may_overlap: &dyn Fn(Claimant<'_>) -> bool,
     ) -> Result<(), ApiError> {
-        let holds = |holder: &Claimant<'_>| !holder.is_deleting() && !self.released.contains(&holder.id);
-        let holders: Vec<Claimant<'_>> = self.state.claimants_of_route(rule).filter(holds).collect();
+        let holders = self.holders(rule);
         let reason = match holders.iter().find(|holder| !may_overlap(**holder)) {
             Some(holder) => format!("requests for {shown} are already routed to {}", holder.object()),
             None if holders.len() + admitted > OVERLAPPING_MAX => {
@@ -83,6 +90,14 @@ impl<'a> RouteAllocator<'a> {
             None => return Ok(()),
         };
         Err(ApiError::conflict(object, reason).hint("give it another host or path, or remove the other rule"))
+    }
+
+    /// Returns the stored services and routes that have the rule's match, and are neither being deleted nor released.
+    fn holders(&self, rule: &IngressRule) -> Vec<Claimant<'a>> {
+        self.state
+            .claimants_of_route(rule)
+            .filter(|holder| !holder.is_deleting() && !self.released.contains(&holder.id))
+            .collect()
     }
 }
 

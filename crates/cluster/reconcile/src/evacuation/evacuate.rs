@@ -5,7 +5,7 @@ use gantry_model::phase::{Desired, StateReason};
 use gantry_model::{Hint, NodeId, ReplicaId, hint, plural};
 use gantry_state::State;
 
-use crate::evacuation::moves;
+use crate::evacuation::moves::{self, DrainedVolume};
 use crate::names::display_name;
 use crate::remedies;
 use crate::requirements::budget::eviction_blocker;
@@ -44,41 +44,51 @@ pub fn remaining(state: &State, node: NodeId) -> Vec<RemainingReplica> {
     });
     let down = state.node(node).is_some_and(|node| node.status == NodeStatus::Down);
     let data = moves::left_to_drain(state, node);
-    let describe = |replica: &Replica| {
-        let mut pinned = volumes::explain(state, replica);
-        let keys = pinned
-            .as_ref()
-            .map(|_| volumes::keys_of(state, replica))
-            .unwrap_or_default();
-        let own = data.iter().find(|volume| keys.contains(&volume.key));
-        let mut stays = pinned.is_some() && own.is_none_or(|volume| volume.stays);
-        if own.is_some() && !stays {
-            pinned = Some(("it moves with its volumes".to_string(), Hint::default()));
-        }
-        if !down && may_be_needed_driver(state, replica) {
-            stays = drained_volumes::has_pinned_user(state, node);
-            pinned = Some((
-                "it stops once the node has unmounted its CSI volumes".to_string(),
-                Hint::default(),
-            ));
-        }
-        let (reason, hint) = pinned.unwrap_or_else(|| match replica.desired {
-            _ if down => ("its node is down and cannot stop it".to_string(), Hint::default()),
-            Desired::Run => waits_for(state, replica),
-            Desired::Drain => (
-                "waiting until no node or proxy routes to it".to_string(),
-                Hint::default(),
-            ),
-            Desired::Stop | Desired::Remove => (stopping(replica), Hint::default()),
-        });
-        RemainingReplica {
-            replica: replica.id,
-            reason: format!("{}/{}: {reason}", replica.namespace, display_name(state, replica)),
-            hint,
-            stays,
-        }
-    };
-    left.into_iter().map(describe).collect()
+    left.into_iter()
+        .map(|replica| describe_remaining(state, replica, node, down, &data))
+        .collect()
+}
+
+/// Describes why a replica is still on the node, which may be `down`. `data` is what the drain has yet to move.
+fn describe_remaining(
+    state: &State,
+    replica: &Replica,
+    node: NodeId,
+    down: bool,
+    data: &[DrainedVolume],
+) -> RemainingReplica {
+    let mut pinned = volumes::explain(state, replica);
+    let keys = pinned
+        .as_ref()
+        .map(|_| volumes::keys_of(state, replica))
+        .unwrap_or_default();
+    let own = data.iter().find(|volume| keys.contains(&volume.key));
+    let mut stays = pinned.is_some() && own.is_none_or(|volume| volume.stays);
+    if own.is_some() && !stays {
+        pinned = Some(("it moves with its volumes".to_string(), Hint::default()));
+    }
+    if !down && may_be_needed_driver(state, replica) {
+        stays = drained_volumes::has_pinned_user(state, node);
+        pinned = Some((
+            "it stops once the node has unmounted its CSI volumes".to_string(),
+            Hint::default(),
+        ));
+    }
+    let (reason, hint) = pinned.unwrap_or_else(|| match replica.desired {
+        _ if down => ("its node is down and cannot stop it".to_string(), Hint::default()),
+        Desired::Run => waits_for(state, replica),
+        Desired::Drain => (
+            "waiting until no node or proxy routes to it".to_string(),
+            Hint::default(),
+        ),
+        Desired::Stop | Desired::Remove => (stopping(replica), Hint::default()),
+    });
+    RemainingReplica {
+        replica: replica.id,
+        reason: format!("{}/{}: {reason}", replica.namespace, display_name(state, replica)),
+        hint,
+        stays,
+    }
 }
 
 fn may_be_needed_driver(state: &State, replica: &Replica) -> bool {
@@ -105,20 +115,20 @@ fn waits_for(state: &State, replica: &Replica) -> (String, Hint) {
         .replicas_of(replica.service)
         .filter(|other| other.slot == replica.slot && other.id != replica.id && other.created_at >= replica.created_at)
         .max_by_key(|other| (other.created_at, other.id));
-    let hint = |of: &Replica| hint!("see {}", remedies::explain_replica(state, of));
     match newest {
         Some(next) if next.is_active() && next.node.is_none() => {
             let why = next.explanation.clone().unwrap_or_default();
             (format!("its successor has no node: {}", why.summary), why.to_hint())
         }
-        Some(next) if next.is_ready() && next.held => {
-            ("its successor is held back by the rollout".to_string(), hint(next))
-        }
+        Some(next) if next.is_ready() && next.held => (
+            "its successor is held back by the rollout".to_string(),
+            explain_hint(state, next),
+        ),
         Some(next) if next.is_ready() => (
             "its successor is serving; it is about to stop".to_string(),
             Hint::default(),
         ),
-        Some(next) if next.desired == Desired::Run => (successor(state, next), hint(next)),
+        Some(next) if next.desired == Desired::Run => (successor(state, next), explain_hint(state, next)),
         Some(_) | None => match (eviction_blocker(state, replica), replica.slot) {
             (Some(budget), _) if service.spec.mode.is_job() => {
                 let hint =
@@ -131,7 +141,7 @@ fn waits_for(state: &State, replica: &Replica) -> (String, Hint) {
                     format!("waiting until {} is ready on another node", display_name(state, other)),
                     hint!("see {}", remedies::explain_service(service)),
                 ),
-                None => ("waiting for its successor".to_string(), hint(replica)),
+                None => ("waiting for its successor".to_string(), explain_hint(state, replica)),
             },
             (None, Slot::Node(node)) if global::is_still_draining(state, node) => (
                 "it is global and stops after the other replicas".to_string(),
@@ -140,6 +150,11 @@ fn waits_for(state: &State, replica: &Replica) -> (String, Hint) {
             (None, Slot::Node(_)) => ("it is about to stop".to_string(), Hint::default()),
         },
     }
+}
+
+/// Returns a hint with the command that explains a replica.
+fn explain_hint(state: &State, replica: &Replica) -> Hint {
+    hint!("see {}", remedies::explain_replica(state, replica))
 }
 
 fn successor(state: &State, next: &Replica) -> String {

@@ -176,13 +176,9 @@ pub fn left_to_drain(state: &State, node: NodeId) -> Vec<DrainedVolume> {
     if !state.node(node).is_some_and(is_evacuating) {
         return unmoved;
     }
-    // The records of these already name the target.
-    let is_leaving = |volume_move: &&VolumeMove| {
-        volume_move.transfer.source == node && matches!(volume_move.phase, MovePhase::Activating | MovePhase::Retiring)
-    };
     let leaving = state
         .volume_moves()
-        .filter(is_leaving)
+        .filter(|volume_move| is_leaving(volume_move, node))
         .flat_map(|volume_move| &volume_move.keys);
     let leaving = leaving.filter_map(|key| state.volume(key));
     volumes_to_drain(state, node)
@@ -190,6 +186,11 @@ pub fn left_to_drain(state: &State, node: NodeId) -> Vec<DrainedVolume> {
         .map(|record| drained_volume(state, node, record))
         .chain(unmoved)
         .collect()
+}
+
+/// Whether a move has yet to finish leaving the node, although the records of its volumes already name the target.
+fn is_leaving(volume_move: &VolumeMove, node: NodeId) -> bool {
+    volume_move.transfer.source == node && matches!(volume_move.phase, MovePhase::Activating | MovePhase::Retiring)
 }
 
 /// Describes why a volume has not left the drained node yet, and whether it will.

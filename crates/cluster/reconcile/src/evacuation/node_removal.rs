@@ -16,20 +16,24 @@ use crate::scaling::waking::has_slept;
 pub fn remove_node(state: &State, node: NodeId) -> Vec<Op> {
     let users = state.volumes_pinned_to(node).flat_map(|record| state.users_of(record));
     let without_data: BTreeSet<ServiceId> = users.map(|service| service.id).collect();
-    let stays = |replica: &Replica| {
-        let has_ended =
-            replica.desired == Desired::Run && matches!(replica.observed.phase, Phase::Completed | Phase::Failed);
-        state.service(replica.service).is_some_and(|service| {
-            service.spec.mode.is_job()
-                || service.metadata.single_replica.is_some()
-                || service.is_orphan()
-                || (service.is_asleep() && has_slept(replica))
-                || (has_ended && !without_data.contains(&service.id))
-        })
-    };
-    let deleted = state.replicas_on(node).filter(|replica| !stays(replica));
+    let deleted = state
+        .replicas_on(node)
+        .filter(|replica| !outlives_node(state, replica, &without_data));
     let keys = deleted.map(|replica| Key::Replica(replica.id)).chain([Key::Node(node)]);
     keys.map(Op::Delete).collect()
+}
+
+/// Whether a replica's record stays when its node is removed. `without_data` are the services whose data is abandoned with the node.
+fn outlives_node(state: &State, replica: &Replica, without_data: &BTreeSet<ServiceId>) -> bool {
+    let has_ended =
+        replica.desired == Desired::Run && matches!(replica.observed.phase, Phase::Completed | Phase::Failed);
+    state.service(replica.service).is_some_and(|service| {
+        service.spec.mode.is_job()
+            || service.metadata.single_replica.is_some()
+            || service.is_orphan()
+            || (service.is_asleep() && has_slept(replica))
+            || (has_ended && !without_data.contains(&service.id))
+    })
 }
 
 /// Returns the operation that marks a pod without a workload as lost, when a restore finds that its node has removed it. If its record

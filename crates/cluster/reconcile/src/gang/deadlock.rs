@@ -69,18 +69,11 @@ impl WaitingGang<'_> {
         let own = self.members[0];
         let services: Vec<ServiceId> = state.services_with_gang().collect();
         let mut others = waiting_gangs(state, &services);
-        // An editor can make a gang incomplete at will, which must not take the room of another namespace's gang after a failure.
         let has_external_loss = self.has_external_loss(state);
-        let may_stop = |other: &WaitingGang<'_>| {
-            has_external_loss
-                || other.members[0].namespace == own.namespace
-                || other.priority() < self.priority()
-                || !other.has_external_loss(state)
-        };
         others.retain(|other| {
             other.members[0].id != own.id
                 && other.priority() <= self.priority()
-                && may_stop(other)
+                && (has_external_loss || self.may_stop_without_loss(state, other))
                 && !other.slots.running.is_empty()
                 && other.slots.present < other.slots.required()
                 && !other.pending.iter().any(|replica| cache.is_nominated(replica.id))
@@ -94,6 +87,14 @@ impl WaitingGang<'_> {
             }
         }
         candidates
+    }
+
+    /// Whether `other` may be stopped for this gang even if this gang has no external loss.
+    /// An editor can make a gang incomplete at will, which must not take the room of another namespace's gang after a failure.
+    fn may_stop_without_loss(&self, state: &State, other: &WaitingGang<'_>) -> bool {
+        other.members[0].namespace == self.members[0].namespace
+            || other.priority() < self.priority()
+            || !other.has_external_loss(state)
     }
 
     /// Whether the gang would be complete but for what its own namespace does not control.

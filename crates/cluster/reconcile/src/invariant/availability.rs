@@ -13,18 +13,10 @@ use crate::requirements::strategy::engine_of;
 pub(super) fn check(step: &Step<'_>) -> Option<String> {
     let rollout = step.service.rollout.as_deref().filter(|rollout| rollout.is_running())?;
     let lost = &step.serving(step.before) - &step.serving(step.after);
-    let is_replaced = |replica: &&&Replica| {
-        // A replica that was replaced earlier may still advance to its stop while its successor is scaled in.
-        let served_there = step
-            .before
-            .replica(replica.id)
-            .is_some_and(|was| was.slot == replica.slot && serves(step.before, was));
-        served_there && lost.contains(&replica.slot) && replica.desired_reason.is(StopCause::Replaced)
-    };
     let taken: BTreeSet<Slot> = step
         .changed
         .iter()
-        .filter(is_replaced)
+        .filter(|replica| is_taken_out(step, replica, &lost))
         .map(|replica| replica.slot)
         .collect();
     let slots: BTreeSet<Slot> = step
@@ -45,4 +37,14 @@ pub(super) fn check(step: &Step<'_>) -> Option<String> {
             step.service.object()
         )
     })
+}
+
+/// Whether the step stops a replica that served, in order to replace it, and its slot is among the `lost` ones.
+fn is_taken_out(step: &Step<'_>, replica: &Replica, lost: &BTreeSet<Slot>) -> bool {
+    // A replica that was replaced earlier may still advance to its stop while its successor is scaled in.
+    let served_there = step
+        .before
+        .replica(replica.id)
+        .is_some_and(|was| was.slot == replica.slot && serves(step.before, was));
+    served_there && lost.contains(&replica.slot) && replica.desired_reason.is(StopCause::Replaced)
 }

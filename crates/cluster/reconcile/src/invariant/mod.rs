@@ -63,11 +63,15 @@ impl<'a> Step<'a> {
 
     /// Iterates over the replicas that the decision assigns to a node.
     fn placed(&self) -> impl Iterator<Item = &'a Replica> {
-        let had_none = |id| self.before.replica(id).is_none_or(|was| was.node.is_none());
         self.changed
             .iter()
             .copied()
-            .filter(move |replica| replica.node.is_some() && had_none(replica.id))
+            .filter(move |replica| replica.node.is_some() && !self.had_node(replica))
+    }
+
+    /// Whether the replica was assigned to a node before the decision.
+    fn had_node(&self, replica: &Replica) -> bool {
+        self.before.replica(replica.id).is_some_and(|was| was.node.is_some())
     }
 
     /// Returns the service's serving slots in `state`.

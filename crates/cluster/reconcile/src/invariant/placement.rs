@@ -39,12 +39,11 @@ fn violation(step: &Step<'_>, replica: &Replica, id: NodeId) -> Option<String> {
         return Some(format!("it {reason}"));
     }
     // Replicas of other revisions in the same decision are subject to their own limits.
-    let was_there = |other: &Replica| step.before.replica(other.id).is_some_and(|was| was.node.is_some());
     let own = state
         .replicas_on(id)
         .filter(|other| other.service == replica.service && other.holds_resources());
     let here = own
-        .filter(|other| other.revision == replica.revision || was_there(other))
+        .filter(|other| other.revision == replica.revision || step.had_node(other))
         .count();
     let most = spec.placement.max_replicas_per_node as usize;
     if most > 0 && here > most {

@@ -56,8 +56,11 @@ pub(crate) fn peak_total(state: &State, service: &Service, per_replica: impl Fn(
     if service.rollout.is_none() && state.revisions_of(service.id).nth(1).is_none() {
         return current.saturating_mul(per_replica(&service.spec));
     }
-    let total = |spec: &ServiceSpec| current.max(autoscale_max(spec)).saturating_mul(per_replica(spec));
-    live_specs(state, service).into_iter().map(total).max().unwrap_or(0)
+    live_specs(state, service)
+        .into_iter()
+        .map(|spec| current.max(autoscale_max(spec)).saturating_mul(per_replica(spec)))
+        .max()
+        .unwrap_or(0)
 }
 
 /// Returns the largest number of replicas that the service may want at once.

@@ -182,10 +182,13 @@ fn has_ended(service: &Service, replica: &Replica) -> bool {
 
 /// Whether the single replica that the service stands for has ended by itself, and gets no successor.
 fn has_failed_for_good(state: &State, service: &Service) -> bool {
-    let has_failed = |replica: &Replica| {
-        replica.revision == service.revision
-            && replica.desired == Desired::Run
-            && replica.observed.phase == Phase::Failed
-    };
-    !service.spec.mode.is_job() && state.replicas_of(service.id).any(has_failed)
+    !service.spec.mode.is_job()
+        && state
+            .replicas_of(service.id)
+            .any(|replica| has_failed_by_itself(service, replica))
+}
+
+/// Whether a replica of the current revision has failed without having been stopped.
+fn has_failed_by_itself(service: &Service, replica: &Replica) -> bool {
+    replica.revision == service.revision && replica.desired == Desired::Run && replica.observed.phase == Phase::Failed
 }

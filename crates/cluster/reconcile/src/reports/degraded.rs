@@ -37,16 +37,20 @@ pub(crate) fn degradation(state: &State, service: &Service, tally: &Tally<'_>, n
     if service.deleting || service.suspension.is_some() || service.spec.mode.is_job() || tally.counts.active == 0 {
         return None;
     }
-    let is_current = |replica: &&Replica| replica.is_active() && replica.revision == service.revision;
-    let current = || tally.replicas.iter().copied().filter(is_current);
     match port_conflict(state, service, tally) {
         Some(conflict) if conflict.reason == ConditionReason::PortUnpublished => Some(conflict),
-        partial => current()
+        partial => current_replicas(service, tally)
             .find_map(|replica| out_of_memory(state, replica, now))
-            .or_else(|| current().find_map(|replica| failed_container(state, replica)))
-            .or_else(|| current().find_map(|replica| closed_port(state, service, replica, now)))
+            .or_else(|| current_replicas(service, tally).find_map(|replica| failed_container(state, replica)))
+            .or_else(|| current_replicas(service, tally).find_map(|replica| closed_port(state, service, replica, now)))
             .or(partial),
     }
+}
+
+/// Iterates over the active replicas of the current revision.
+fn current_replicas<'a>(service: &Service, tally: &Tally<'a>) -> impl Iterator<Item = &'a Replica> {
+    let replicas = tally.replicas.iter().copied();
+    replicas.filter(|replica| replica.is_active() && replica.revision == service.revision)
 }
 
 fn out_of_memory(state: &State, replica: &Replica, now: Timestamp) -> Option<Degradation> {
@@ -117,9 +121,8 @@ fn port_conflict(state: &State, service: &Service, tally: &Tally<'_>) -> Option<
     if service.ports.is_empty() && service.spec.ingress.is_empty() {
         return None;
     }
-    let ready = || state.nodes().filter(|node| node.status == NodeStatus::Ready);
-    let is_own = |conflict: &PortConflict| conflict.service.is_none_or(|publisher| publisher == service.id);
-    let contested: BTreeSet<(u16, Protocol, bool)> = (ready().flat_map(port_conflicts).filter(is_own))
+    let contested: BTreeSet<(u16, Protocol, bool)> = ready_nodes(state)
+        .flat_map(|node| own_conflicts(node, service))
         .map(|conflict| (conflict.port, conflict.protocol, conflict.service.is_none()))
         .collect();
     let has_tls = service
@@ -140,16 +143,32 @@ fn port_conflict(state: &State, service: &Service, tally: &Tally<'_>) -> Option<
         // With TLS, the HTTP port only redirects.
         let mut is_total = !is_ingress || !has_tls || port == HTTPS_PORT;
         let mut names = Vec::new();
-        for node in ready().filter(|node| !is_local || hosts.contains(&node.id)) {
-            let is_this = |conflict: &PortConflict| (conflict.port, conflict.protocol) == (port, protocol);
-            let on_node = || port_conflicts(node).filter(is_own).filter(is_this);
-            names.extend(on_node().next().map(|_| node.name.as_str()));
+        for node in ready_nodes(state).filter(|node| !is_local || hosts.contains(&node.id)) {
+            if conflicts_over(node, service, port, protocol).next().is_some() {
+                names.push(node.name.as_str());
+            }
             let host_ip = spec.and_then(|spec| spec.host_ip);
-            is_total &= on_node().any(|conflict| conflict.address.is_none() || conflict.address == host_ip);
+            is_total &= conflicts_over(node, service, port, protocol)
+                .any(|conflict| conflict.address.is_none() || conflict.address == host_ip);
         }
         (is_used && !names.is_empty()).then(|| describe_conflict(&format!("{port}/{protocol}"), names, is_total))
     });
     described.min_by_key(|conflict| conflict.reason != ConditionReason::PortUnpublished)
+}
+
+/// Iterates over the nodes that are ready, since the reports of others are outdated.
+fn ready_nodes(state: &State) -> impl Iterator<Item = &Node> {
+    state.nodes().filter(|node| node.status == NodeStatus::Ready)
+}
+
+/// Iterates over a node's conflicts over one port of the service or of the ingress.
+fn conflicts_over(node: &Node, service: &Service, port: u16, protocol: Protocol) -> impl Iterator<Item = PortConflict> {
+    own_conflicts(node, service).filter(move |conflict| conflict.port == port && conflict.protocol == protocol)
+}
+
+/// Iterates over a node's conflicts over the ports of the service and those of the ingress.
+fn own_conflicts(node: &Node, service: &Service) -> impl Iterator<Item = PortConflict> {
+    port_conflicts(node).filter(|conflict| conflict.service.is_none_or(|publisher| publisher == service.id))
 }
 
 fn describe_conflict(port: &str, mut nodes: Vec<&str>, is_total: bool) -> Degradation {

@@ -251,13 +251,13 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
         diagnosis.hint = hint;
     }
     for (names, reason) in by_reason.named(state) {
-        let has_reason = |line: &String| line.contains(&reason);
         // The summary names only one of the replicas.
         let is_stuck = !progress.failed && !service.deleting && !service.spec.mode.is_job();
-        if diagnosis.replicas.len() > 1 && is_stuck && has_reason(&diagnosis.summary) {
+        if diagnosis.replicas.len() > 1 && is_stuck && diagnosis.summary.contains(&reason) {
             diagnosis.summary = format!("{} of {} ready", progress.ready, progress.wanted);
         }
-        let is_repeated = has_reason(&diagnosis.summary) || diagnosis.reasons.iter().any(has_reason);
+        let is_repeated =
+            diagnosis.summary.contains(&reason) || diagnosis.reasons.iter().any(|line| line.contains(&reason));
         let is_pulling = service.spec.image_pull.pending && progress.ready == 0;
         if !is_pulling && !is_repeated {
             diagnosis.reasons.push(format!("{names}: {reason}"));

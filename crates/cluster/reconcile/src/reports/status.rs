@@ -219,9 +219,9 @@ impl Assessor<'_> {
             text.push_str(&format!("; {refusal}"));
         }
         let mut replicas = self.tally.replicas.iter();
-        // A replica that is down has given the reason already.
-        let is_news = |found: &&Degradation| found.reason != ConditionReason::OutOfMemory || self.tally.is_available();
-        if let Some(degradation) = self.degradation.as_ref().filter(is_news) {
+        if let Some(degradation) = &self.degradation
+            && self.is_worth_mentioning(degradation)
+        {
             text.push_str(&format!("; {}", degradation.message));
         } else if let Some((replica, warning)) = replicas.find_map(|replica| Some((replica, warning(replica)?))) {
             text.push_str(&format!("; {} {warning}", display_name(state, replica)));
@@ -234,6 +234,11 @@ impl Assessor<'_> {
             ));
         }
         text
+    }
+
+    /// Whether the summary mentions a degradation. For a lack of memory, a replica that is down has given the reason already.
+    fn is_worth_mentioning(&self, degradation: &Degradation) -> bool {
+        degradation.reason != ConditionReason::OutOfMemory || self.tally.is_available()
     }
 
     fn conditions(&self, verdict: &Verdict) -> Vec<ServiceCondition> {
@@ -254,9 +259,10 @@ impl Assessor<'_> {
         if matches!(verdict, Verdict::Failed(..)) {
             conditions.push(self.condition(ConditionKind::Failed, true, *reason, message));
         }
-        let is_rolled_back =
-            |rollout: &&Rollout| rollout.kind == RolloutKind::Rollback && rollout.state == RolloutState::Completed;
-        if let Some(rollout) = self.service.rollout.as_deref().filter(is_rolled_back) {
+        if let Some(rollout) = self.service.rollout.as_deref()
+            && rollout.kind == RolloutKind::Rollback
+            && rollout.state == RolloutState::Completed
+        {
             // Only automatic rollbacks have a message.
             let reason = match rollout.message.is_empty() {
                 true => ConditionReason::RollbackRequested,

@@ -68,13 +68,13 @@ impl<'a> Tally<'a> {
         }
         let replicas = std::mem::take(&mut tally.replicas);
         replicas.iter().for_each(|replica| tally.add(service, replica));
-        let is_current = |replica: &Replica| service.is_current(replica.revision) || ignores_revisions(service);
         let filled = count_slots(&replicas, &wanted, &|replica| fills_slot(service, replica));
         let filled_current = count_slots(&replicas, &wanted, &|replica| {
-            is_current(replica) && fills_slot(service, replica)
+            counts_as_current(service, replica) && fills_slot(service, replica)
         });
         let finished = count_slots(&replicas, &wanted, &|replica| {
-            is_current(replica) && (fills_slot(service, replica) || tally.has_completed(service, replica))
+            counts_as_current(service, replica)
+                && (fills_slot(service, replica) || tally.has_completed(service, replica))
         });
         // No replica is missing from a sleeping service, so that nothing alarms.
         let is_asleep = service.suspension == Some(gantry_model::object::Suspension::Asleep);
@@ -121,8 +121,12 @@ impl<'a> Tally<'a> {
     /// After a rollback, a slot has also kept the earlier run of its revision, which counts only for a job. Nor does a run
     /// count that an apply is about to repeat.
     fn has_completed(&self, service: &Service, replica: &Replica) -> bool {
-        let is_final = || replica.desired == Desired::Run && self.is_latest(replica);
-        replica.observed.phase == Phase::Completed && (service.spec.mode.is_job() || is_final())
+        replica.observed.phase == Phase::Completed && (service.spec.mode.is_job() || self.is_final(replica))
+    }
+
+    /// Whether the replica is the latest of its slot, and has not been stopped.
+    fn is_final(&self, replica: &Replica) -> bool {
+        replica.desired == Desired::Run && self.is_latest(replica)
     }
 
     fn is_latest(&self, replica: &Replica) -> bool {
@@ -200,6 +204,11 @@ impl<'a> Tally<'a> {
         }
         text
     }
+}
+
+/// Whether the replica counts as one of the current revision.
+fn counts_as_current(service: &Service, replica: &Replica) -> bool {
+    service.is_current(replica.revision) || ignores_revisions(service)
 }
 
 /// Whether the replica does what its slot is for: that of a job has completed, and any other receives traffic.

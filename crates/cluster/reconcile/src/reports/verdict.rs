@@ -135,8 +135,10 @@ fn pending_reason(state: &State, service: &Service, tally: &Tally<'_>) -> String
     }
     // An ordered rollout with limits also waits for old replicas.
     let awaits_old = service.spec.update.limits().is_some() && stateful::is_ordered(service);
-    let is_current = |replica: &&&Replica| (awaits_old || replica.revision == service.revision) && replica.is_active();
-    let mut current = tally.replicas.iter().filter(is_current);
+    let mut current = tally
+        .replicas
+        .iter()
+        .filter(|replica| (awaits_old || replica.revision == service.revision) && replica.is_active());
     let reason = current.find_map(|replica| {
         let reason = not_serving_reason(replica)?;
         Some(format!("{}: {reason}", display_name(state, replica)))

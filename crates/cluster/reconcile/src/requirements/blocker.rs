@@ -12,11 +12,14 @@ pub fn blocked<'a>(
         return None;
     }
     let rollout = service.rollout.as_deref().filter(|rollout| rollout.is_running());
-    let is_pending =
-        |replica: &&Replica| replica.revision == service.revision && replica.is_active() && replica.node.is_none();
-    let of_replicas = replicas.into_iter().filter(is_pending);
+    let of_replicas = replicas.into_iter().filter(|replica| is_pending(service, replica));
     let of_replicas = of_replicas.filter_map(|replica| replica.explanation.as_deref());
     let of_rollout = rollout.and_then(|rollout| rollout.blocked.as_deref());
     let mut explanations = of_rollout.into_iter().chain(of_replicas);
     explanations.find_map(|why| Some((why.blocker()?, why)))
+}
+
+/// Whether the replica is an active one of the current revision that has no node yet.
+fn is_pending(service: &Service, replica: &Replica) -> bool {
+    replica.revision == service.revision && replica.is_active() && replica.node.is_none()
 }

@@ -28,10 +28,16 @@ impl<'a> ReplicasBySlot<'a> {
     /// Returns a slot's replicas, oldest first.
     pub(crate) fn slot(&self, slot: Slot) -> &[&'a Replica] {
         // Fast path: usually each slot has exactly one replica.
-        let is_first =
-            |place: &usize| self.slots.get(*place) == Some(&slot) && self.slots[..*place].last() != Some(&slot);
-        let guess = slot.index().map(|index| index as usize).filter(is_first);
+        let guess = slot
+            .index()
+            .map(|index| index as usize)
+            .filter(|position| self.starts_at(slot, *position));
         let from = guess.unwrap_or_else(|| self.slots.partition_point(|other| *other < slot));
         &self.replicas[from..][..self.slots[from..].iter().take_while(|other| **other == slot).count()]
+    }
+
+    /// Whether the slot's replicas start at this position.
+    fn starts_at(&self, slot: Slot, position: usize) -> bool {
+        self.slots.get(position) == Some(&slot) && self.slots[..position].last() != Some(&slot)
     }
 }

@@ -29,16 +29,22 @@ pub(crate) fn initialization(
     if has_run(service, replicas, revision) {
         return Initialization::Done;
     }
-    let is_initializer = |replica: &&&Replica| replica.revision == revision && replica.extra.is_initializer;
     let slots = replicas.chunk_by(|left, right| left.slot == right.slot);
-    let mut newest = slots.filter_map(<[_]>::last).filter(is_initializer);
+    let mut newest = slots
+        .filter_map(<[_]>::last)
+        .filter(|replica| is_initializer(replica, revision));
     // Its own slot retries, as far as the restart policy allows.
     let has_failed_elsewhere = newest.any(|replica| replica.slot != slot && has_failed(replica));
-    let mut initializers = replicas.iter().filter(is_initializer);
+    let mut initializers = replicas.iter().filter(|replica| is_initializer(replica, revision));
     match has_failed_elsewhere || initializers.any(|replica| may_run(state, replica)) {
         true => Initialization::Pending,
         false => Initialization::Due,
     }
+}
+
+/// Whether the replica was chosen to run the revision's init containers that run once.
+fn is_initializer(replica: &Replica, revision: u32) -> bool {
+    replica.revision == revision && replica.extra.is_initializer
 }
 
 /// Whether the replica has not ended, and is pending or on a node that is up.
@@ -54,19 +60,22 @@ fn has_failed(replica: &Replica) -> bool {
 /// Returns whether a replica of the revision has started, and the service has not been stopped since. A restart and a rollback
 /// continue where the earlier replicas were.
 fn has_run(service: &Service, replicas: &[&Replica], revision: u32) -> bool {
-    let started = |number: u32| {
-        let all = replicas.iter();
-        all.filter(move |replica| replica.revision == number && replica.observed.started_at.is_some())
-    };
     let rollout = service.rollout.as_deref();
     let is_continued = rollout.is_some_and(|rollout| {
-        let is_restart = service.metadata.restart_revision == Some(revision) && started(rollout.from).next().is_some();
+        let is_restart =
+            service.metadata.restart_revision == Some(revision) && started(replicas, rollout.from).next().is_some();
         rollout.is_running() && rollout.to == revision && (is_restart || rollout.kind == RolloutKind::Rollback)
     });
-    let latest = started(revision).max_by_key(|replica| replica.created_at);
+    let latest = started(replicas, revision).max_by_key(|replica| replica.created_at);
     is_continued
-        || started(revision).any(|replica| replica.desired == Desired::Run)
-        || latest.is_some_and(|replica| was_stopped_to_move(replica))
+        || started(replicas, revision).any(|replica| replica.desired == Desired::Run)
+        || latest.is_some_and(was_stopped_to_move)
+}
+
+/// Iterates over the replicas of a revision that have started.
+fn started<'a>(replicas: &[&'a Replica], revision: u32) -> impl Iterator<Item = &'a Replica> {
+    let all = replicas.iter().copied();
+    all.filter(move |replica| replica.revision == revision && replica.observed.started_at.is_some())
 }
 
 /// Whether the replica was stopped only to continue on another node.

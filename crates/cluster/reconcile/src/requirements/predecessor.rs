@@ -12,21 +12,24 @@ use gantry_state::State;
 /// Explains which deleted service the first replicas of `service` wait for, if any.
 pub(crate) fn gate(state: &State, service: &Service) -> Option<Explanation> {
     let mut others = state.services_in(&service.namespace);
-    let runs = |old: &Service| state.replicas_of(old.id).any(Replica::holds_resources);
-    let old = others.find(|old| precedes(old, service) && runs(old))?;
+    let old = others.find(|old| precedes(old, service) && state.replicas_of(old.id).any(Replica::holds_resources))?;
     let summary = format!("waiting for the replicas of the deleted service {} to exit", old.name);
     Some(Explanation::new(WaitReason::Service(Blocker::Pending), summary, ""))
 }
 
 /// Explains which finalizers a new replica waits for: those of an earlier replica of its slot that still has its name.
 pub(crate) fn finalizer_gate(spec: &ServiceSpec, slot: &[&Replica]) -> Option<Explanation> {
-    let keeps_name = |replica: &&&Replica| !replica.is_active() && !replica.metadata().finalizers.is_empty();
-    let earlier = slot.iter().find(keeps_name);
+    let earlier = slot.iter().find(|replica| keeps_name(replica));
     let earlier = earlier.filter(|_| spec.template.identity.has_stable_names())?;
     let finalizers = earlier.metadata().finalizers.join(", ");
     let summary = format!("waiting for the finalizers of its predecessor: {finalizers}");
     let hint = "wait for the controller that set them, or remove them from the predecessor's metadata";
     Some(Explanation::new(WaitReason::Service(Blocker::Pending), summary, hint))
+}
+
+/// Whether finalizers keep the record, and thus the name, of a replica that is no longer active.
+fn keeps_name(replica: &Replica) -> bool {
+    !replica.is_active() && !replica.metadata().finalizers.is_empty()
 }
 
 /// Returns the services that may wait for `old`.

@@ -48,10 +48,11 @@ pub fn completed(state: &State, service: &Service) -> Vec<ReplicaId> {
     if service.spec.mode.is_job() || service.spec.restart.condition == RestartCondition::Any {
         return Vec::new();
     }
-    let is_completed =
-        |replica: &&Replica| replica.desired == Desired::Run && replica.observed.phase == Phase::Completed;
     let latest = latest(state, service).into_values();
-    latest.filter(is_completed).map(|replica| replica.id).collect()
+    latest
+        .filter(|replica| replica.desired == Desired::Run && replica.observed.phase == Phase::Completed)
+        .map(|replica| replica.id)
+        .collect()
 }
 
 /// Why the current revision of the service as a whole has failed, if it has.
@@ -77,12 +78,16 @@ pub(crate) fn failure(state: &State, service: &Service) -> Option<String> {
         return (!rollout.paused_by_user).then(|| rollout.message.clone());
     }
     let latest = latest(state, service);
-    let is_over = |replica: &&Replica| replica.revision == service.revision && replica.observed.phase.is_terminal();
     let failed = latest.values().find(|replica| has_failed_permanently(replica))?;
-    latest.values().all(is_over).then(|| {
+    latest.values().all(|replica| is_over(service, replica)).then(|| {
         let how = last_exit(failed).unwrap_or_else(|| failed.observed.message.to_string());
         format!("{}: {how}", display_name(state, failed))
     })
+}
+
+/// Whether the replica is of the current revision and has ended.
+fn is_over(service: &Service, replica: &Replica) -> bool {
+    replica.revision == service.revision && replica.observed.phase.is_terminal()
 }
 
 fn has_failed_permanently(replica: &Replica) -> bool {

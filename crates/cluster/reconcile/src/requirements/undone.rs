@@ -13,9 +13,9 @@ use crate::remedies;
 /// Returns whether a container of the service runs at the moment, as opposed to waiting for its start or restart.
 #[must_use]
 pub fn is_executing(state: &State, service: &Service) -> bool {
-    let executes =
-        |replica: &Replica| replica.is_active() && replica.observed.phase == Phase::Running && !is_restarting(replica);
-    state.replicas_of(service.id).any(executes)
+    state
+        .replicas_of(service.id)
+        .any(|replica| replica.is_active() && replica.observed.phase == Phase::Running && !is_restarting(replica))
 }
 
 fn is_restarting(replica: &Replica) -> bool {

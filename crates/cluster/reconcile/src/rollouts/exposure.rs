@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use gantry_model::object::{Exposure, Replica, Rollout, Service, ServiceNetwork};
+use gantry_model::object::{Exposure, Rollout, Service, ServiceNetwork};
 use gantry_model::spec::NetworkAttachment;
 use gantry_model::{DurationMs, Timestamp};
 use gantry_state::State;
@@ -93,13 +93,16 @@ pub(crate) fn remove_unused_networks(builder: &mut PlanBuilder<'_>) {
 /// Describes the former networks and aliases that a service keeps for the rollouts of other services.
 pub(crate) fn describe_retained(state: &State, service: &Service) -> Vec<String> {
     let since = service.rollout.as_deref().map(|rollout| rollout.started_at);
-    let describe = |network: &String| {
-        let client = outgoing_client(state, service, network, since.unwrap_or_default())?.object();
-        Some(format!(
-            "keeps its former names on network {network} until the rollout of {client} has replaced the old replicas"
-        ))
-    };
-    outdated_networks(service).filter_map(describe).collect()
+    let mut descriptions = Vec::new();
+    for network in outdated_networks(service) {
+        if let Some(client) = outgoing_client(state, service, network, since.unwrap_or_default()) {
+            let client = client.object();
+            descriptions.push(format!(
+"keeps its former names on network {network} until the rollout of {client} has replaced the old replicas"
+));
+        }
+    }
+    descriptions
 }
 
 /// Gives each network that the service has left the settings that the namespace now declares for it. Nodes combine the settings of all
@@ -141,12 +144,16 @@ fn attachment<'a>(service: &'a Service, network: &str) -> Option<&'a NetworkAtta
 /// Returns another service on the network whose rollout has started since `since`, and has yet to replace replicas. Only the service's own
 /// namespace counts, so that no other tenant can keep it on a network.
 fn outgoing_client<'a>(state: &'a State, service: &'a Service, network: &str, since: Timestamp) -> Option<&'a Service> {
-    let is_updated = |rollout: &Rollout| rollout.is_open() && rollout.started_at >= since;
     state.services_in(&service.namespace).find(|client| {
-        let is_outgoing = |replica: &Replica| replica.revision != client.revision && replica.holds_resources();
-        client.id != service.id
-            && client.networks.contains_key(network)
-            && client.rollout.as_deref().is_some_and(is_updated)
-            && state.replicas_of(client.id).any(is_outgoing)
+        client.id != service.id && client.networks.contains_key(network) && is_replacing_replicas(state, client, since)
     })
+}
+
+/// Whether the service has an open rollout that has started since `since`, and replicas of other revisions that hold resources.
+fn is_replacing_replicas(state: &State, service: &Service, since: Timestamp) -> bool {
+    let rollout = service.rollout.as_deref();
+    rollout.is_some_and(|rollout| rollout.is_open() && rollout.started_at >= since)
+        && state
+            .replicas_of(service.id)
+            .any(|replica| replica.revision != service.revision && replica.holds_resources())
 }

@@ -9,7 +9,7 @@
 //! Out of scope: collecting and expiring metrics (`leader`), and the default algorithm of Compose services (`demand_scaler`).
 
 use gantry_model::object::{Replica, Service};
-use gantry_model::spec::{Autoscale, CronSpec, Mode, ScaleTarget, ScalingBehavior, Usage};
+use gantry_model::spec::{Autoscale, CronSpec, Mode, ScaleTarget, ScalingBehavior, ScheduledBounds, Usage};
 use gantry_model::{DurationMs, ReplicaId, Timestamp};
 use gantry_state::State;
 
@@ -143,19 +143,21 @@ pub(crate) fn within_bounds(
 
 /// Returns the current bounds and a human-readable note on the schedule that set them.
 pub(crate) fn bounds(autoscale: &Autoscale, now: Timestamp) -> (u32, u32, String) {
-    let since = |bounds: &gantry_model::spec::ScheduledBounds| {
-        let mut cron = CronSpec::with_defaults(bounds.from.clone());
-        cron.time_zone.clone_from(&bounds.time_zone);
-        latest_run(&cron, Timestamp::default(), now)
-    };
     let began = autoscale
         .schedule
         .iter()
-        .filter_map(|window| Some((since(window)?, window)));
+        .filter_map(|window| Some((latest_start(window, now)?, window)));
     match began.max_by_key(|(at, _)| *at) {
         Some((_, window)) => (window.min, window.max, format!(" since '{}'", window.from)),
         None => (autoscale.min, autoscale.max, String::new()),
     }
+}
+
+/// Returns when scheduled bounds last took effect.
+fn latest_start(bounds: &ScheduledBounds, now: Timestamp) -> Option<Timestamp> {
+    let mut cron = CronSpec::with_defaults(bounds.from.clone());
+    cron.time_zone.clone_from(&bounds.time_zone);
+    latest_run(&cron, Timestamp::default(), now)
 }
 
 /// Returns a target in the unit of the reservation.
@@ -245,8 +247,7 @@ pub fn count_for_average(
     }
     let sum = samples.iter().copied().fold(0, u64::saturating_add);
     let known = samples.len() as u64;
-    let permille = |sum: u64, count: u64| sum.saturating_mul(1000) / count.saturating_mul(target).max(1);
-    let ratio = permille(sum, known);
+    let ratio = permille_of_target(sum, known, target);
     let unknown = unknown as u64;
     let more = ratio > 1000;
     // Replicas without metrics count as idle when scaling up, and as on target when scaling down.
@@ -255,7 +256,7 @@ pub fn count_for_average(
     } else {
         (sum.saturating_add(unknown.saturating_mul(target)), known + unknown)
     };
-    let filled = permille(sum, count);
+    let filled = permille_of_target(sum, count, target);
     let percent = ratio / 10;
     if is_within_tolerance(behavior, sum, count.saturating_mul(target)) || (filled > 1000) != more {
         return Some((current, percent));
@@ -267,4 +268,9 @@ pub fn count_for_average(
         recommended.min(current)
     };
     Some((recommended, percent))
+}
+
+/// Returns the average of `count` samples in thousandths of the target.
+fn permille_of_target(sum: u64, count: u64, target: u64) -> u64 {
+    sum.saturating_mul(1000) / count.saturating_mul(target).max(1)
 }

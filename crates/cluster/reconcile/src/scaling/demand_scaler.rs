@@ -135,7 +135,6 @@ impl DemandScaler {
         sample: &DemandSample,
         now: DurationMs,
     ) {
-        let per_second = |count: u64| count.saturating_mul(1_000_000) / sample.period.0.max(1);
         let requests = sample.requests;
         // The pooled connections of other services say little about a service that is scaled by its requests.
         let connections = if spec.ingress.is_empty() {
@@ -143,10 +142,10 @@ impl DemandScaler {
         } else {
             Flow::default()
         };
-        let busy = per_second(requests.busy_ms) / 1000 + u64::from(connections.active) * 1000;
+        let busy = per_second(requests.busy_ms, sample.period) / 1000 + u64::from(connections.active) * 1000;
         let values = [
-            per_second(requests.arrived),
-            per_second(requests.completed),
+            per_second(requests.arrived, sample.period),
+            per_second(requests.completed, sample.period),
             busy,
             (u64::from(requests.waiting) + u64::from(connections.waiting)) * 1000,
         ];
@@ -355,7 +354,6 @@ impl DemandScaler {
     fn by_cpu(&self, each: u64, target: String, moment: &Moment) -> Estimate {
         let now = moment.now;
         let capacity = each.saturating_mul(moment.current);
-        let usage = |window| self.cpu(now, window);
         let has_requests = self.traffic(now, SHORT).completed > 0;
         let (samples, percent) = if has_requests {
             SATURATED_WITH_REQUESTS
@@ -364,11 +362,11 @@ impl DemandScaler {
         };
         let (metric, rise) = match moment.backlog {
             Backlog::Growing(percent) if self.is_saturated_for(1, now) => {
-                ("CPU demand", Some(percent_of(usage(INSTANT), percent)))
+                ("CPU demand", Some(percent_of(self.cpu(now, INSTANT), percent)))
             }
             Backlog::Shrinking => ("CPU usage", None),
             Backlog::Growing(_) | Backlog::Steady if self.is_saturated_for(samples, now) => {
-                ("CPU demand", Some(percent_of(usage(INSTANT), percent)))
+                ("CPU demand", Some(percent_of(self.cpu(now, INSTANT), percent)))
             }
             Backlog::Growing(_) | Backlog::Steady => {
                 let load = self.sustained_cpu(capacity, now);
@@ -380,7 +378,9 @@ impl DemandScaler {
             target,
             each,
             rise: rise.filter(|load| exceeds(*load, capacity)),
-            steady: moment.steady(usage).saturating_add(self.unmeasured(each, moment)),
+            steady: moment
+                .steady(|window| self.cpu(now, window))
+                .saturating_add(self.unmeasured(each, moment)),
         }
     }
 
@@ -435,11 +435,15 @@ impl DemandScaler {
 
     /// Returns the mean CPU usage of the service in millicores, including that of replicas that have stopped since.
     fn cpu(&self, now: DurationMs, window: DurationMs) -> u64 {
-        let mean = |(replica, load): (&ReplicaId, &ReplicaLoad)| match self.serving.contains(replica) {
-            true => load.cpu.mean(now, window)[0],
-            false => load.cpu.mean_after_end(now, window)[0],
-        };
-        self.usage.iter().map(mean).fold(0, u64::saturating_add)
+        let mut total: u64 = 0;
+        for (replica, load) in &self.usage {
+            let [mean] = match self.serving.contains(replica) {
+                true => load.cpu.mean(now, window),
+                false => load.cpu.mean_after_end(now, window),
+            };
+            total = total.saturating_add(mean);
+        }
+        total
     }
 
     fn traffic(&self, now: DurationMs, window: DurationMs) -> Traffic {
@@ -467,6 +471,11 @@ impl DemandScaler {
             Backlog::Steady
         }
     }
+}
+
+/// Converts a count during `period` to thousandths per second.
+fn per_second(count: u64, period: DurationMs) -> u64 {
+    count.saturating_mul(1_000_000) / period.0.max(1)
 }
 
 impl Moment {

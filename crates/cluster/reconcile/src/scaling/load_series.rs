@@ -21,7 +21,14 @@ const PERIODS_MAX: usize = 128;
 pub(crate) struct Series<const N: usize> {
     /// When the last period ended.
     at: DurationMs,
-    periods: VecDeque<(DurationMs, [u64; N])>,
+    periods: VecDeque<Period<N>>,
+}
+
+/// The means of `N` quantities over one period.
+#[derive(Debug, Clone)]
+struct Period<const N: usize> {
+    length: DurationMs,
+    values: [u64; N],
 }
 
 impl<const N: usize> Series<N> {
@@ -30,20 +37,31 @@ impl<const N: usize> Series<N> {
         let period = period.min(WINDOW_MAX);
         let gap = now.saturating_sub(self.at).saturating_sub(period);
         match self.periods.back_mut() {
-            Some((length, _)) if gap <= SILENCE_MAX => *length += gap,
-            Some(_) => self.periods.push_back((gap, [0; N])),
+            Some(last) if gap <= SILENCE_MAX => last.length += gap,
+            Some(_) => self.periods.push_back(Period {
+                length: gap,
+                values: [0; N],
+            }),
             None => {}
         }
-        self.periods.push_back((period, values));
+        self.periods.push_back(Period { length: period, values });
         self.at = now;
-        let mut covered = DurationMs::ZERO;
-        let is_needed = |(length, _): &&(DurationMs, [u64; N])| {
-            let is_within = covered < WINDOW_MAX;
-            covered += *length;
-            is_within
-        };
-        let needed = self.periods.iter().rev().take_while(is_needed).count();
+        let needed = self.periods_needed();
         self.periods.drain(..self.periods.len() - needed.min(PERIODS_MAX));
+    }
+
+    /// Returns how many of the latest periods the longest window covers.
+    fn periods_needed(&self) -> usize {
+        let mut covered = DurationMs::ZERO;
+        let mut needed = 0;
+        for period in self.periods.iter().rev() {
+            if covered >= WINDOW_MAX {
+                break;
+            }
+            covered += period.length;
+            needed += 1;
+        }
+        needed
     }
 
     /// Returns the time since the last period.
@@ -53,7 +71,7 @@ impl<const N: usize> Series<N> {
 
     /// Returns the values of the last period; `None` if the source is gone.
     pub(crate) fn latest(&self, now: DurationMs) -> Option<[u64; N]> {
-        let (_, values) = self.periods.back()?;
+        let Period { values, .. } = self.periods.back()?;
         (self.age(now) <= SILENCE_MAX).then_some(*values)
     }
 
@@ -69,7 +87,7 @@ impl<const N: usize> Series<N> {
     pub(crate) fn mean_after_end(&self, now: DurationMs, window: DurationMs) -> [u64; N] {
         let mut left = window.saturating_sub(self.age(now));
         let mut sums = [0_u64; N];
-        for (length, values) in self.periods.iter().rev() {
+        for Period { length, values } in self.periods.iter().rev() {
             let part = left.min(*length);
             left = left.saturating_sub(part);
             for (sum, value) in sums.iter_mut().zip(values) {

@@ -18,15 +18,8 @@ impl Pace {
         if self.recommendations.is_empty() {
             self.recommendations.push((now, current));
         }
-        let within = |window: DurationMs| {
-            let recent = self
-                .recommendations
-                .iter()
-                .filter(move |(at, _)| now.saturating_sub(*at) < window);
-            recent.map(|(_, count)| *count)
-        };
-        let least = within(up.window).fold(recommended, u32::min);
-        let most = within(down.window).fold(recommended, u32::max);
+        let least = self.recommended_within(up.window, now).fold(recommended, u32::min);
+        let most = self.recommended_within(down.window, now).fold(recommended, u32::max);
         let allowed = if least > current {
             least.min(current.saturating_add(self.step(up, current, 1, now)))
         } else {
@@ -42,6 +35,13 @@ impl Pace {
         allowed
     }
 
+    /// Iterates over the counts that were recommended within the last `window`.
+    fn recommended_within(&self, window: DurationMs, now: DurationMs) -> impl Iterator<Item = u32> {
+        let all = self.recommendations.iter();
+        all.filter(move |(at, _)| now.saturating_sub(*at) < window)
+            .map(|(_, count)| *count)
+    }
+
     /// Records that the count has changed.
     pub(crate) fn record(&mut self, from: u32, to: u32, now: DurationMs) {
         self.changes.push((now, i64::from(to) - i64::from(from)));
@@ -49,22 +49,27 @@ impl Pace {
 
     /// Returns how many replicas the rules allow to be added now, or with the `direction` -1 to be removed.
     fn step(&self, rules: &ScalingRules, current: u32, direction: i64, now: DurationMs) -> u32 {
-        let allowed = |policy: &ScalingPolicy| {
-            let recent = self
-                .changes
-                .iter()
-                .filter(|(at, _)| now.saturating_sub(*at) < policy.period);
-            let changed: i64 = recent.map(|(_, change)| *change).sum();
-            let start = (i64::from(current) - changed).max(0);
-            let limit = match policy.change {
-                Amount::Count(count) => i64::from(count),
-                Amount::Percent(percent) => start.saturating_mul(percent.into()).saturating_add(99) / 100,
-            };
-            u32::try_from((limit - changed * direction).max(0)).unwrap_or(u32::MAX)
-        };
-        let steps = rules.policies.iter().map(allowed);
+        let steps = rules
+            .policies
+            .iter()
+            .map(|policy| self.policy_step(policy, current, direction, now));
         let step = if rules.selects_least { steps.min() } else { steps.max() };
         step.unwrap_or(0)
+    }
+
+    /// Returns the step that one policy allows: its limit, less the changes already made within its period.
+    fn policy_step(&self, policy: &ScalingPolicy, current: u32, direction: i64, now: DurationMs) -> u32 {
+        let recent = self
+            .changes
+            .iter()
+            .filter(|(at, _)| now.saturating_sub(*at) < policy.period);
+        let changed: i64 = recent.map(|(_, change)| *change).sum();
+        let start = (i64::from(current) - changed).max(0);
+        let limit = match policy.change {
+            Amount::Count(count) => i64::from(count),
+            Amount::Percent(percent) => start.saturating_mul(percent.into()).saturating_add(99) / 100,
+        };
+        u32::try_from((limit - changed * direction).max(0)).unwrap_or(u32::MAX)
     }
 }
 

@@ -28,9 +28,8 @@ pub fn reason_to_be_awake(state: &State, service: &Service) -> Option<String> {
     if !service.can_sleep() {
         return Some("it is scaled to zero".to_string());
     }
-    // The backup would skip the command, and save an outdated dump.
-    let has_command = |policy: &&VolumePolicy| policy.backup.as_ref().is_some_and(|backup| !backup.before.is_empty());
-    if let Some(policy) = service.spec.volume_policies.iter().find(has_command) {
+    let mut policies = service.spec.volume_policies.iter();
+    if let Some(policy) = policies.find(|policy| has_backup_command(policy)) {
         return Some(format!(
             "the backup of volume {} runs its `before` command in it",
             policy.volume
@@ -41,6 +40,11 @@ pub fn reason_to_be_awake(state: &State, service: &Service) -> Option<String> {
         return Some(format!("{} depends on it", dependant.name));
     }
     unseen_traffic(state, service)
+}
+
+/// Whether a volume's backup runs a command in the service. During sleep it would skip the command, and save an outdated dump.
+fn has_backup_command(policy: &VolumePolicy) -> bool {
+    policy.backup.as_ref().is_some_and(|backup| !backup.before.is_empty())
 }
 
 /// Returns why the schedule of a service that scales to zero keeps it awake at this time.
@@ -58,10 +62,16 @@ pub fn scheduled_awake(service: &Service, now: Timestamp) -> Option<String> {
 /// Returns whether a service runs or is about to.
 fn needs_dependencies(state: &State, service: &Service) -> bool {
     let is_rolling = service.suspension.is_none() && service.rollout.as_deref().is_some_and(Rollout::is_running);
-    let runs = |replica: &Replica| {
-        replica.is_active() || (replica.holds_resources() && replica.node.is_some_and(|node| state.is_ready(node)))
-    };
-    is_rolling || service.suspension == Some(Suspension::Starting) || state.replicas_of(service.id).any(runs)
+    is_rolling
+        || service.suspension == Some(Suspension::Starting)
+        || state
+            .replicas_of(service.id)
+            .any(|replica| is_active_or_stopping(state, replica))
+}
+
+/// Whether a replica is active, or has yet to exit on a node that is ready.
+fn is_active_or_stopping(state: &State, replica: &Replica) -> bool {
+    replica.is_active() || (replica.holds_resources() && replica.node.is_some_and(|node| state.is_ready(node)))
 }
 
 /// Returns why the nodes cannot see or hold the connections of a workload that only selectors lead to. Validation covers the others.

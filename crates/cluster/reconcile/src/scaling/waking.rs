@@ -6,13 +6,13 @@ use gantry_state::State;
 /// Returns whether the last replicas of a service stopped for sleep, and those since have neither served nor failed.
 #[must_use]
 pub fn is_waking(state: &State, service: &Service) -> bool {
-    let replicas = || state.replicas_of(service.id);
-    if replicas().any(Replica::is_endpoint) {
+    if state.replicas_of(service.id).any(Replica::is_endpoint) {
         return false;
     }
-    let slept = replicas().filter(|replica| has_slept(replica));
+    let slept = state.replicas_of(service.id).filter(|replica| has_slept(replica));
     slept.map(|replica| replica.created_at).max().is_some_and(|slept_at| {
-        replicas()
+        state
+            .replicas_of(service.id)
             .filter(|replica| replica.created_at > slept_at)
             .all(is_first_start)
     })

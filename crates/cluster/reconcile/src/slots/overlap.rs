@@ -3,7 +3,7 @@
 use gantry_model::explain::Filter;
 use gantry_model::object::{Replica, Slot};
 use gantry_model::spec::{MountKind, PortMode, ServiceSpec, UpdateConfig, UpdateOrder};
-use gantry_scheduler::{eligible, has_devices_for};
+use gantry_scheduler::has_devices_for;
 
 use crate::builder::PlanBuilder;
 use crate::requirements::{budget, strategy};
@@ -106,9 +106,7 @@ pub(crate) fn fits_instead(
     let state = builder.view.state;
     let spec = &*builder.effective_spec(pending);
     let node = outgoing.node.and_then(|id| state.node(id));
-    let Some(node) = node
-        .filter(|node| node.is_schedulable_for(&spec.placement) && eligible(node, spec, builder.tenant, None).is_ok())
-    else {
+    let Some(node) = node.filter(|node| builder.can_place_on(node, spec)) else {
         return false;
     };
     let mut rejections = pending.explanation.iter().flat_map(|why| &why.rejections);

@@ -4,7 +4,7 @@ use gantry_model::object::{Availability, Node, NodeStatus, Replica, StopCause, S
 use gantry_model::spec::{ServiceSpec, TaintEffect};
 use gantry_model::volume_move::Origin;
 use gantry_model::{DurationMs, Timestamp};
-use gantry_scheduler::{Disruption, eligible, may_stay};
+use gantry_scheduler::{Disruption, may_stay};
 use gantry_state::Key;
 
 use crate::builder::{Disposition, PlanBuilder};
@@ -113,9 +113,9 @@ pub(crate) fn device_eviction(builder: &PlanBuilder<'_>, replica: &Replica) -> O
 /// Whether another node could take over the slot. If not, the replica waits for the boot of its node, which then needs no server to
 /// start it.
 fn can_run_elsewhere(builder: &PlanBuilder<'_>, replica: &Replica, spec: &ServiceSpec) -> bool {
-    let is_candidate =
-        |node: &Node| node.is_schedulable_for(&spec.placement) && eligible(node, spec, builder.tenant, None).is_ok();
-    replica.slot.index().is_some() && builder.recovers_replicas() && builder.view.state.nodes().any(is_candidate)
+    replica.slot.index().is_some()
+        && builder.recovers_replicas()
+        && builder.view.state.nodes().any(|node| builder.can_place_on(node, spec))
 }
 
 /// Whether a serving replica is on a node that its namespace has lost, and no other node could run a successor of this revision. Stopping

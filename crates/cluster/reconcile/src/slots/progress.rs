@@ -25,16 +25,10 @@ pub(crate) fn progress(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout)
     let Some(last) = replicas.last().filter(|last| !was_scaled_in(last)) else {
         return SlotProgress::Fresh;
     };
-    let is_new = |replica: &&&Replica| {
-        let counts = replica.is_active() || replica.created_at >= rollout.started_at;
-        replica.revision == rollout.to && replica.desired == Desired::Run && counts
-    };
-    if let Some(new) = replicas.iter().rev().find(is_new) {
+    if let Some(new) = replicas.iter().rev().find(|replica| is_new(replica, rollout)) {
         let known = rollout.failed.contains(&new.id) || new.created_at < rollout.started_at;
         let ended = new.observed.phase.is_terminal();
-        let is_blocking =
-            |replica: &Replica| is_old_and_alive(builder, replica, rollout.to) && !rollout.failed.contains(&replica.id);
-        let alone = !replicas.iter().any(|replica| is_blocking(replica));
+        let alone = !replicas.iter().any(|replica| blocks_slot(builder, replica, rollout));
         if new.held && new.is_ready() && !known {
             return SlotProgress::Held;
         }
@@ -58,6 +52,17 @@ pub(crate) fn progress(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout)
         Desired::Drain | Desired::Stop | Desired::Remove if rollout.failed.contains(&last.id) => SlotProgress::Settled,
         Desired::Drain | Desired::Stop | Desired::Remove => SlotProgress::InFlight,
     }
+}
+
+/// Whether the replica is one that the rollout wants to run. One that is inactive and older than the rollout does not count.
+fn is_new(replica: &Replica, rollout: &Rollout) -> bool {
+    let counts = replica.is_active() || replica.created_at >= rollout.started_at;
+    replica.revision == rollout.to && replica.desired == Desired::Run && counts
+}
+
+/// Whether an old replica keeps its slot from settling. One that the rollout counts as failed does not.
+fn blocks_slot(builder: &PlanBuilder<'_>, replica: &Replica, rollout: &Rollout) -> bool {
+    is_old_and_alive(builder, replica, rollout.to) && !rollout.failed.contains(&replica.id)
 }
 
 pub(crate) fn is_old_and_alive(builder: &PlanBuilder<'_>, replica: &Replica, to: u32) -> bool {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use gantry_model::object::{HISTORY_REVISIONS, Replica};
 use gantry_model::phase::Desired;
-use gantry_model::spec::{FailureEffect, Mode};
+use gantry_model::spec::{FailureEffect, Mode, ServiceSpec};
 use gantry_state::{Key, Op};
 
 use crate::builder::{Disposition, PlanBuilder};
@@ -59,17 +59,22 @@ fn reap_slots(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
 fn counts_as_failure(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
     let spec = &builder.service.spec;
     let limited = spec.job.backoff_limit.is_some() || spec.job.backoff_limit_per_slot.is_some();
-    let is_counted =
-        || job_results::failure_of(spec, replica).is_some_and(|(effect, _)| effect != FailureEffect::Ignore);
-    limited && builder.service.is_current(replica.revision) && (is_counted() || replica.observed.restarts > 0)
+    limited
+        && builder.service.is_current(replica.revision)
+        && (has_counted_failure(spec, replica) || replica.observed.restarts > 0)
+}
+
+/// Whether the replica has failed in a way that the job does not ignore.
+fn has_counted_failure(spec: &ServiceSpec, replica: &Replica) -> bool {
+    job_results::failure_of(spec, replica).is_some_and(|(effect, _)| effect != FailureEffect::Ignore)
 }
 
 /// Deletes replicas that no agent will report on: those never placed, unless their job counts them, and those whose node was removed.
 pub(crate) fn reap_orphans(builder: &mut PlanBuilder<'_>) {
     for replica in builder.replicas() {
-        let is_gone = |node| builder.view.state.node(node).is_none();
         let never_placed = replica.node.is_none() && replica.desired > Desired::Run;
-        let node_gone = replica.desired == Desired::Remove && replica.node.is_some_and(is_gone);
+        let node_gone = replica.desired == Desired::Remove
+            && replica.node.is_some_and(|node| builder.view.state.node(node).is_none());
         if (never_placed && !counts_as_failure(builder, replica)) || node_gone {
             builder.delete_replica(replica);
         }

@@ -98,18 +98,27 @@ pub(crate) fn was_temporary_blue(builder: &PlanBuilder<'_>, replica: &Replica) -
         .as_deref()
         .filter(|rollout| rollout.kind == RolloutKind::Update);
     update.is_some_and(|update| {
-        let took_over = |other: &&Replica| {
-            other.revision == update.to && other.is_endpoint() && other.created_at < replica.created_at
-        };
-        update.from != update.to && replica.revision == update.from && builder.slot(replica.slot).iter().any(took_over)
+        update.from != update.to
+            && replica.revision == update.from
+            && builder
+                .slot(replica.slot)
+                .iter()
+                .any(|other| took_over(other, replica, update))
     })
+}
+
+/// Whether `green` is a replica of the update that serves, and is older than `blue`.
+fn took_over(green: &Replica, blue: &Replica, update: &Rollout) -> bool {
+    green.revision == update.to && green.is_endpoint() && green.created_at < blue.created_at
 }
 
 /// Enables traffic for replicas that are no longer held.
 pub(crate) fn enable_traffic(builder: &mut PlanBuilder<'_>) {
     let service = builder.service;
-    let free = |replica: &&Replica| replica.held && replica.is_active() && !holds(service, replica.revision);
-    let replicas: Vec<&Replica> = builder.replicas().filter(free).collect();
+    let replicas: Vec<&Replica> = builder
+        .replicas()
+        .filter(|replica| replica.held && replica.is_active() && !holds(service, replica.revision))
+        .collect();
     for replica in replicas {
         // A superseded revision never receives traffic.
         if replica.revision == service.revision {

@@ -32,8 +32,13 @@ pub(crate) fn may_fill(builder: &PlanBuilder<'_>, slot: Slot, slots: &[Slot]) ->
         return true;
     }
     let mut lower = slots.iter().filter(|other| **other < slot);
-    let is_available = |replica: &&Replica| strategy::is_available(builder.service, replica, builder.view.now);
-    lower.all(|other| builder.slot(*other).iter().any(is_available))
+    lower.all(|other| has_available_replica(builder, *other))
+}
+
+/// Whether the slot has an available replica.
+fn has_available_replica(builder: &PlanBuilder<'_>, slot: Slot) -> bool {
+    let mut replicas = builder.slot(slot).iter();
+    replicas.any(|replica| strategy::is_available(builder.service, replica, builder.view.now))
 }
 
 /// Whether a replica of a removed slot may stop: no higher removed slot has a running replica. Evicted replicas on unreachable

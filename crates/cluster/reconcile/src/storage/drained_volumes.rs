@@ -35,16 +35,18 @@ pub(crate) fn has_pinned_user(state: &State, node: NodeId) -> bool {
 
 /// Returns the attachments that a drain waits for. Those with users are left out, since it waits for these or leaves them running.
 pub(crate) fn left_to_detach(state: &State, node: NodeId) -> Vec<DrainedVolume> {
-    let is_unused = |attachment: &&CsiAttachment| {
-        state
-            .csi_users(&attachment.volume.id)
-            .all(|user| user.node != Some(node))
-    };
     state
         .csi_attachments_on(node)
-        .filter(is_unused)
+        .filter(|attachment| is_unused_on(state, attachment, node))
         .map(describe_detach)
         .collect()
+}
+
+/// Whether no replica on the node uses the attached volume.
+fn is_unused_on(state: &State, attachment: &CsiAttachment, node: NodeId) -> bool {
+    state
+        .csi_users(&attachment.volume.id)
+        .all(|user| user.node != Some(node))
 }
 
 fn describe_detach(attachment: &CsiAttachment) -> DrainedVolume {

@@ -12,7 +12,8 @@ use gantry_scheduler::{Request, SchedulerCache};
 use gantry_state::State;
 
 use crate::scheduling_gates;
-use crate::storage::{pod_claims, volumes};
+use crate::storage::pod_claims;
+use crate::storage::volumes::{self, ServiceRevision};
 
 /// Returns the nodes on which all of a pod's claims can get volumes, each with the number of those volumes that exist already.
 pub type VolumeOffers<'a> = dyn Fn(&[ResourceKey]) -> Vec<(NodeId, usize)> + 'a;
@@ -23,10 +24,7 @@ pub fn select_nodes(state: &State, now: Timestamp, offers: &VolumeOffers<'_>) ->
     let mut decided = Vec::new();
     let mut undecided = Vec::new();
     let mut awaiting = Vec::new();
-    let has_claims = |service: &&Service| {
-        service.spec.claimed_volumes(Slot::Index(1)).next().is_some() || service.spec.has_ephemeral_volumes()
-    };
-    for service in state.services().filter(has_claims) {
+    for service in state.services().filter(|service| has_claims(service)) {
         let pending = state.replicas_of(service.id);
         for replica in pending.filter(|replica| replica.is_active() && replica.node.is_none()) {
             let Some((mut request, claims)) = request_of(state, service, replica) else {
@@ -52,6 +50,11 @@ pub fn select_nodes(state: &State, now: Timestamp, offers: &VolumeOffers<'_>) ->
         .collect()
 }
 
+/// Whether the pods of a service use claims, including those of ephemeral volumes.
+fn has_claims(service: &Service) -> bool {
+    service.spec.claimed_volumes(Slot::Index(1)).next().is_some() || service.spec.has_ephemeral_volumes()
+}
+
 /// Returns the request of a pod and the claims that wait for it; `None` if a gate or another claim keeps it from being placed.
 fn request_of(state: &State, service: &Service, replica: &Replica) -> Option<(Request, Vec<ResourceKey>)> {
     let spec = &*state.effective_spec(replica)?;
@@ -70,7 +73,7 @@ fn request_of(state: &State, service: &Service, replica: &Replica) -> Option<(Re
     }
     claims.sort();
     claims.dedup();
-    let (volumes_on, mut demand) = volumes::demand(state, (service, spec), slot, None);
+    let (volumes_on, mut demand) = volumes::demand(state, ServiceRevision::new(service, spec), slot, None);
     pod_claims::restrict(state, spec, replica, &mut demand);
     let request = Request {
         replica: replica.id,

@@ -39,9 +39,6 @@ impl HostPath<'_> {
 /// Whether a required affinity keeps a service on the nodes of another in its namespace.
 fn follows(service: &Service, other: &Service) -> bool {
     let placement = &service.spec.placement;
-    let requires_node = |rule: ServiceAffinityRule, within: Option<&ConstraintKey>| {
-        rule == ServiceAffinityRule::Affinity && within.is_none()
-    };
     let by_name = placement
         .service_affinity
         .iter()
@@ -53,6 +50,11 @@ fn follows(service: &Service, other: &Service) -> bool {
                 && LabelSelector::parse(&affinity.selector)
                     .is_ok_and(|selector| selector.selects(&other.name, &other.spec.template.labels))
         })
+}
+
+/// Whether an affinity rule requires the same node, as opposed to another one or only the same topology domain.
+fn requires_node(rule: ServiceAffinityRule, within: Option<&ConstraintKey>) -> bool {
+    rule == ServiceAffinityRule::Affinity && within.is_none()
 }
 
 /// Returns a warning for each service of the namespace that mounts a host path of another service, or a path below it, if one of

@@ -33,9 +33,11 @@ pub(crate) fn nodes(state: &State, namespace: &Name, spec: &ServiceSpec) -> Opti
             Some(service.map(|service| nodes_of(state, service)).unwrap_or_default())
         }
         JoinSource::Standalone(name) => {
-            // Nodes report only the containers on cluster networks.
-            let has = |node: &&Node| node.facts.attached.iter().any(|network| network.name.as_str() == name);
-            let found: Vec<NodeId> = state.nodes().filter(has).map(|node| node.id).collect();
+            let found: Vec<NodeId> = state
+                .nodes()
+                .filter(|node| has_container(node, name))
+                .map(|node| node.id)
+                .collect();
             (!found.is_empty()).then_some(found)
         }
         JoinSource::Container(_) => None,
@@ -46,13 +48,21 @@ pub(crate) fn nodes(state: &State, namespace: &Name, spec: &ServiceSpec) -> Opti
     })
 }
 
+/// Whether the node reports a standalone container of this name. Nodes report only the containers on cluster networks.
+fn has_container(node: &Node, name: &str) -> bool {
+    node.facts
+        .attached
+        .iter()
+        .any(|container| container.name.as_str() == name)
+}
+
 /// The node of the lowest slot, or all nodes of a global service. A replica that has ended still has its volumes.
 fn nodes_of(state: &State, service: &Service) -> Vec<NodeId> {
-    let placed = || state.replicas_of(service.id).filter(|replica| replica.node.is_some());
+    let placed = state.replicas_of(service.id).filter(|replica| replica.node.is_some());
     if service.spec.mode.slots().is_none() {
-        return placed().filter_map(|replica| replica.node).collect();
+        return placed.filter_map(|replica| replica.node).collect();
     }
-    let first = placed().min_by_key(|replica| {
+    let first = placed.min_by_key(|replica| {
         (
             replica.slot,
             !replica.is_active(),

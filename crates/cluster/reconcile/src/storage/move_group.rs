@@ -264,20 +264,22 @@ impl MoveGroup {
 
     /// Checks that the node can take the data, whether or not it can run the users.
     fn check_receiver(&self, state: &State, node: &Node) -> Result<(), MoveError> {
-        let reject = |error| Err(MoveError::target(node, error));
         let mut retiring = state
             .volume_moves()
             .filter(|volume_move| volume_move.phase == MovePhase::Retiring);
         if retiring
             .any(|volume_move| volume_move.transfer.source == node.id && !volume_move.keys.is_disjoint(&self.keys))
         {
-            return reject(TargetProblem::Retiring);
+            return Err(MoveError::target(node, TargetProblem::Retiring));
         }
         if self.incoming(state, node.id).count() >= INCOMING_MAX {
-            return reject(TargetProblem::TooManyMoves { max: INCOMING_MAX });
+            return Err(MoveError::target(
+                node,
+                TargetProblem::TooManyMoves { max: INCOMING_MAX },
+            ));
         }
         if let Some(name) = self.names.iter().find(|name| node.facts.volumes.contains_key(*name)) {
-            return reject(TargetProblem::NameTaken { name: name.clone() });
+            return Err(MoveError::target(node, TargetProblem::NameTaken { name: name.clone() }));
         }
         Ok(())
     }
@@ -429,9 +431,13 @@ fn total(reservations: impl Iterator<Item = (MilliCpu, ByteSize)>) -> [u64; 2] {
 /// Returns the replicas that may run on the node and move with these records.
 #[must_use]
 pub fn users<'a>(state: &'a State, node: NodeId, keys: &BTreeSet<String>) -> Vec<&'a Replica> {
-    let uses = |replica: &&Replica| volumes::keys_of(state, replica).iter().any(|key| keys.contains(key));
     let running = state.replicas_on(node).filter(|replica| replica.holds_resources());
-    running.filter(uses).collect()
+    running.filter(|replica| uses_any(state, replica, keys)).collect()
+}
+
+/// Whether the replica uses one of the volumes with these keys.
+fn uses_any(state: &State, replica: &Replica, keys: &BTreeSet<String>) -> bool {
+    volumes::keys_of(state, replica).iter().any(|key| keys.contains(key))
 }
 
 /// Whether the node is being drained of its volumes.
@@ -457,10 +463,14 @@ fn is_abandoned(state: &State, record: &VolumeRecord) -> bool {
 
 /// Whether a drain has yet to move data that can leave the node.
 pub(crate) fn has_leaving_volumes(state: &State, node: NodeId) -> bool {
-    let is_outgoing = |volume_move: &VolumeMove| volume_move.transfer.source == node && volume_move.phase.is_running();
     state.node(node).is_some_and(is_evacuating)
-        && (state.volume_moves().any(is_outgoing)
+        && (state.volume_moves().any(|volume_move| is_outgoing(volume_move, node))
             || volumes_to_drain(state, node).any(|record| can_leave(state, record)))
+}
+
+/// Whether a move is running and takes data off the node.
+fn is_outgoing(volume_move: &VolumeMove, node: NodeId) -> bool {
+    volume_move.transfer.source == node && volume_move.phase.is_running()
 }
 
 /// Whether the data can move, and some node would take it.

@@ -9,12 +9,13 @@ use gantry_model::explain::{Explanation, WaitReason};
 use gantry_model::object::{Node, Replica, Service, Slot, VolumeRecord};
 use gantry_model::resource::{ClaimSettings, ResourceKey, StaticClaim};
 use gantry_model::spec::{ServiceSpec, UNUSED_TARGET_PREFIX, VOLUME_SLOT};
-use gantry_model::{Remedy, ReplicaId, hint};
+use gantry_model::{NodeId, Remedy, ReplicaId, hint};
 use gantry_scheduler::{VolumeDemand, satisfies_any};
 use gantry_state::{Key, Precondition, State, VolumeClaim};
 
 use crate::names::display_name;
-use crate::storage::{copies, csi_placement, released_volumes, volumes};
+use crate::storage::volumes::{self, ServiceRevision};
+use crate::storage::{copies, csi_placement, released_volumes};
 
 /// Explains that a claim that all pods of a service name does not exist.
 pub(crate) fn service_gate(state: &State, service: &Service) -> Option<Explanation> {
@@ -29,22 +30,27 @@ pub(crate) fn service_gate(state: &State, service: &Service) -> Option<Explanati
 }
 
 /// Explains why the claims of a slot allow no new pod.
-pub(crate) fn slot_gate(state: &State, pod: (&Service, &ServiceSpec), slot: Slot) -> Option<Explanation> {
-    let (service, spec) = pod;
-    let of_claim = |volume: String| {
-        let key = resource_of(&volume)?;
-        creation_gate(state, spec, &key)
-            .or_else(|| deletion_gate(state, &key))
-            .or_else(|| static_gate(state.static_claim(&volume)?, &key.name))
-            .or_else(|| type_gate(state, pod, slot, &volume, &key.name))
-            .or_else(|| mode_gate(state, &volume, wants_block(spec, slot, &volume)?, &key.name))
-            .or_else(|| restore_gate(state, &volume))
-            .or_else(|| exclusive_gate(state, service, &volume, &key.name))
-    };
-    let of_provisioned =
-        |volume: &VolumeClaim| rename_gate(state, volume).or_else(|| earlier_volume_gate(state, pod, slot, volume));
-    let gate = spec.claimed_volumes(slot).find_map(of_claim);
-    gate.or_else(|| volumes_of(state, pod, slot).iter().find_map(of_provisioned))
+pub(crate) fn slot_gate(state: &State, pod: ServiceRevision<'_>, slot: Slot) -> Option<Explanation> {
+    for volume in pod.spec.claimed_volumes(slot) {
+        if let Some(gate) = claim_gate(state, pod, slot, &volume) {
+            return Some(gate);
+        }
+    }
+    volumes_of(state, pod, slot)
+        .iter()
+        .find_map(|volume| rename_gate(state, volume).or_else(|| earlier_volume_gate(state, pod, slot, volume)))
+}
+
+/// Explains why the claim of one volume allows no new pod in the slot.
+fn claim_gate(state: &State, pod: ServiceRevision<'_>, slot: Slot, volume: &str) -> Option<Explanation> {
+    let key = resource_of(volume)?;
+    creation_gate(state, pod.spec, &key)
+        .or_else(|| deletion_gate(state, &key))
+        .or_else(|| static_gate(state.static_claim(volume)?, &key.name))
+        .or_else(|| type_gate(state, pod, slot, volume, &key.name))
+        .or_else(|| mode_gate(state, volume, wants_block(pod.spec, slot, volume)?, &key.name))
+        .or_else(|| restore_gate(state, volume))
+        .or_else(|| exclusive_gate(state, pod.service, volume, &key.name))
 }
 
 /// Explains why a replica cannot use the claims of its ephemeral volumes yet.
@@ -141,7 +147,7 @@ fn static_gate(claim: &StaticClaim, name: &str) -> Option<Explanation> {
 /// template differ from each other, all count as node-local.
 fn type_gate(
     state: &State,
-    (service, spec): (&Service, &ServiceSpec),
+    ServiceRevision { service, spec }: ServiceRevision<'_>,
     slot: Slot,
     volume: &str,
     name: &str,
@@ -159,16 +165,15 @@ fn type_gate(
             )
         });
     }
-    let has_running_pods = || state.replicas_of(service.id).any(Replica::holds_resources);
     let is_outdated = if mounted.contains(VOLUME_SLOT) {
         // The spec of running pods is not updated.
-        is_csi && !has_running_pods() && state.needs_attachment(spec, mounted)
+        is_csi && !has_running_pods(state, service) && state.needs_attachment(spec, mounted)
     } else {
         let is_share = state.claim_settings(volume).is_some_and(ClaimSettings::is_file_share);
         is_share != spec.is_file_share(volume) || (is_csi && !is_share)
     };
     is_outdated.then(|| {
-        if !has_running_pods() {
+        if !has_running_pods(state, service) {
             // Any pod that is older than the binding gets here, and keeps its last explanation as an event.
             let summary = format!("waiting for the binding of persistentvolumeclaim {name:?} to complete");
             return Explanation::new(WaitReason::Claim, summary, "");
@@ -179,6 +184,11 @@ fn type_gate(
             "if this lasts, delete the pods that still have its previous volume",
         )
     })
+}
+
+/// Whether a pod of the service holds resources.
+fn has_running_pods(state: &State, service: &Service) -> bool {
+    state.replicas_of(service.id).any(Replica::holds_resources)
 }
 
 /// A CSI volume may have a mixture of old and restored files.
@@ -249,8 +259,7 @@ pub(crate) fn restrict(state: &State, spec: &ServiceSpec, replica: &Replica, dem
         let home = state.volume_node(&claim.volume);
         let occupied = released_volumes::occupied_nodes(state, &claim.volume);
         if home.is_some() || !occupied.is_empty() {
-            let all = || state.nodes().map(|node| node.id).collect();
-            let nodes = demand.nodes.get_or_insert_with(all);
+            let nodes = allowed_nodes(state, demand);
             nodes.retain(|id| home.map_or_else(|| !occupied.contains(id), |home| home == *id));
             demand.description = format!("ephemeral volume {}", claim.name);
         }
@@ -265,8 +274,7 @@ pub(crate) fn restrict(state: &State, spec: &ServiceSpec, replica: &Replica, dem
             None => &[],
         };
         if !sets.is_empty() {
-            let all = || state.nodes().map(|node| node.id).collect();
-            let nodes = demand.nodes.get_or_insert_with(all);
+            let nodes = allowed_nodes(state, demand);
             nodes.retain(|id| state.node(*id).is_some_and(|node| satisfies_any(node, sets)));
             demand.description = format!("volume claim {}", key.name);
         }
@@ -277,19 +285,28 @@ pub(crate) fn restrict(state: &State, spec: &ServiceSpec, replica: &Replica, dem
     }
 }
 
-/// Returns the conditions under which no claim of a pod changes between the decision to place it and its commit.
-pub(crate) fn preconditions(state: &State, spec: &ServiceSpec, replica: &Replica) -> Vec<Precondition> {
-    let unchanged = |claim: ResourceKey| {
-        let key = Key::Resource(claim);
-        let modified = state.get(&key)?.modified;
-        Some(Precondition::Unchanged { key, modified })
-    };
-    let volumes = spec.replica_volumes(replica.id, replica.slot);
-    let claims = volumes.filter_map(|volume| resource_of(&volume));
-    claims.filter_map(unchanged).collect()
+/// Returns the nodes that a demand allows, to be narrowed down. An unrestricted demand starts with all nodes.
+fn allowed_nodes<'a>(state: &State, demand: &'a mut VolumeDemand) -> &'a mut Vec<NodeId> {
+    demand
+        .nodes
+        .get_or_insert_with(|| state.nodes().map(|node| node.id).collect())
 }
 
-fn volumes_of(state: &State, (service, spec): (&Service, &ServiceSpec), slot: Slot) -> Vec<VolumeClaim> {
+/// Returns the conditions under which no claim of a pod changes between the decision to place it and its commit.
+pub(crate) fn preconditions(state: &State, spec: &ServiceSpec, replica: &Replica) -> Vec<Precondition> {
+    let volumes = spec.replica_volumes(replica.id, replica.slot);
+    let claims = volumes.filter_map(|volume| resource_of(&volume));
+    claims.filter_map(|claim| unchanged(state, claim)).collect()
+}
+
+/// Returns the condition that a claim does not change; `None` if it does not exist.
+fn unchanged(state: &State, claim: ResourceKey) -> Option<Precondition> {
+    let key = Key::Resource(claim);
+    let modified = state.get(&key)?.modified;
+    Some(Precondition::Unchanged { key, modified })
+}
+
+fn volumes_of(state: &State, ServiceRevision { service, spec }: ServiceRevision<'_>, slot: Slot) -> Vec<VolumeClaim> {
     match spec.behavior.claimed_volumes() && spec.has_local_data() {
         true => state.volume_claims(service, spec, slot),
         false => Vec::new(),
@@ -312,20 +329,13 @@ fn rename_gate(state: &State, volume: &VolumeClaim) -> Option<Explanation> {
 /// A pod waits for a removal that is under way, so that it can return to its node. Otherwise it waits only if no other node is left.
 fn earlier_volume_gate(
     state: &State,
-    pod: (&Service, &ServiceSpec),
+    pod: ServiceRevision<'_>,
     slot: Slot,
     volume: &VolumeClaim,
 ) -> Option<Explanation> {
-    let blocks = |record: &VolumeRecord| match slot {
-        Slot::Node(node) => record.node == node,
-        Slot::Index(_) => {
-            let is_removal_due = record.deleted_at.is_some() && state.is_ready(record.node);
-            released_volumes::is_new(state, volume) && (is_removal_due || !has_other_node(state, pod, slot))
-        }
-    };
     let record = released_volumes::records(state, &volume.name)
         .into_iter()
-        .find(blocks)?;
+        .find(|record| blocks_pod(state, pod, slot, volume, record))?;
     let node = &state.node(record.node)?.name;
     let (_, claim) = claim_of(&volume.name)?;
     Some(match record.deleted_at {
@@ -342,9 +352,27 @@ fn earlier_volume_gate(
     })
 }
 
+/// Whether the pod has to wait for `record`, the volume of an earlier claim with the name of `volume`.
+fn blocks_pod(
+    state: &State,
+    pod: ServiceRevision<'_>,
+    slot: Slot,
+    volume: &VolumeClaim,
+    record: &VolumeRecord,
+) -> bool {
+    match slot {
+        Slot::Node(node) => record.node == node,
+        Slot::Index(_) => {
+            let is_removal_due = record.deleted_at.is_some() && state.is_ready(record.node);
+            released_volumes::is_new(state, volume) && (is_removal_due || !has_other_node(state, pod, slot))
+        }
+    }
+}
+
 /// Whether a schedulable node has what the volumes of the slot require.
-fn has_other_node(state: &State, pod: (&Service, &ServiceSpec), slot: Slot) -> bool {
-    let nodes = volumes::demand(state, pod, slot, None).1.nodes.unwrap_or_default();
+fn has_other_node(state: &State, pod: ServiceRevision<'_>, slot: Slot) -> bool {
+    let (_, demand) = volumes::demand(state, pod, slot, None);
+    let nodes = demand.nodes.unwrap_or_default();
     nodes.iter().any(|id| state.node(*id).is_some_and(Node::is_schedulable))
 }
 

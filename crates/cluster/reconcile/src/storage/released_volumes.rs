@@ -12,14 +12,19 @@ pub(crate) fn is_new(state: &State, volume: &VolumeClaim) -> bool {
 
 /// Returns the nodes that have, or are about to get, the volume of an earlier claim under this name.
 pub(crate) fn occupied_nodes(state: &State, volume: &str) -> Vec<NodeId> {
-    let nodes_of = |record: &VolumeRecord| {
-        let moving = state
-            .move_of(&record.key)
-            .filter(|volume_move| volume_move.phase.is_running());
-        let nodes = moving.map(|volume_move| [volume_move.transfer.source, volume_move.transfer.target]);
-        nodes.unwrap_or([record.node; 2])
-    };
-    records(state, volume).iter().flat_map(nodes_of).collect()
+    records(state, volume)
+        .iter()
+        .flat_map(|record| nodes_of(state, record))
+        .collect()
+}
+
+/// Returns the source and target of the volume's running move, or else its node twice.
+fn nodes_of(state: &State, record: &VolumeRecord) -> [NodeId; 2] {
+    let moving = state
+        .move_of(&record.key)
+        .filter(|volume_move| volume_move.phase.is_running());
+    let nodes = moving.map(|volume_move| [volume_move.transfer.source, volume_move.transfer.target]);
+    nodes.unwrap_or([record.node; 2])
 }
 
 /// Returns the released volumes whose data exists, and has or is about to get this name.
@@ -28,10 +33,9 @@ pub(crate) fn records(state: &State, volume: &str) -> Vec<VolumeRecord> {
         return Vec::new();
     }
     let prefix = released_key(volume, "");
-    let has_name = |record: &VolumeRecord| record.name == volume || record.name_on_node() == volume;
     let records = state
         .volumes(&prefix)
-        .filter(|record| record.lost.is_none() && has_name(record));
+        .filter(|record| record.lost.is_none() && (record.name == volume || record.name_on_node() == volume));
     // It has been bound to a claim of another name.
     let leaving = state.renamable_volumes().filter(|record| {
         record.renamed_from.as_deref() == Some(volume) && record.lost.is_none() && !record.key.starts_with(&prefix)

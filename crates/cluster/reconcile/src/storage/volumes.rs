@@ -387,10 +387,23 @@ pub(crate) fn moved_away(state: &State, replica: &Replica, spec: &ServiceSpec) -
     })
 }
 
+/// A service with the spec that one of its replicas runs, which may be that of an earlier revision.
+#[derive(Clone, Copy)]
+pub(crate) struct ServiceRevision<'a> {
+    pub(crate) service: &'a Service,
+    pub(crate) spec: &'a ServiceSpec,
+}
+
+impl<'a> ServiceRevision<'a> {
+    pub(crate) fn new(service: &'a Service, spec: &'a ServiceSpec) -> Self {
+        Self { service, spec }
+    }
+}
+
 /// The node that a replica prefers for its data, and what it requires. `predecessor` is the slot's last replica that had data.
 pub(crate) fn demand(
     state: &State,
-    (service, spec): (&Service, &ServiceSpec),
+    ServiceRevision { service, spec }: ServiceRevision<'_>,
     slot: Slot,
     predecessor: Option<&Replica>,
 ) -> (Vec<NodeId>, VolumeDemand) {
@@ -556,7 +569,7 @@ pub(crate) fn await_confirmation(
 pub fn demand_of_new_slot(state: &State, service: &Service) -> VolumeDemand {
     // Slots are numbered from 1.
     let slot = Slot::Index(0);
-    let (_, mut demand) = demand(state, (service, &*service.spec), slot, None);
+    let (_, mut demand) = demand(state, ServiceRevision::new(service, &service.spec), slot, None);
     let mut shared = state.volume_claims(service, &service.spec, slot);
     shared.retain(VolumeClaim::is_shared);
     demand.description = describe_slot(&shared, &service.spec);

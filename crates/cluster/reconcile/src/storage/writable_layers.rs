@@ -35,13 +35,16 @@ pub(crate) fn predecessors(state: &State, service: &Service, slot: &[&Replica], 
 
 /// Returns whether a replica of `revision` takes over the writable layers of `earlier`, once that has stopped.
 pub(crate) fn continues(state: &State, service: &Service, earlier: &Replica, revision: u32) -> bool {
-    let template = |number| {
-        state
-            .revision_of(service.id, number)
-            .map(|record| &record.spec.template)
-    };
-    let is_restarted = || is_restart(service, earlier, revision) && template(earlier.revision) == template(revision);
-    (earlier.revision == revision || is_restarted()) && service.spec.lasting_layers().next().is_some()
+    let runs_same_containers = earlier.revision == revision
+        || (is_restart(service, earlier, revision) && has_same_template(state, service, earlier.revision, revision));
+    runs_same_containers && service.spec.lasting_layers().next().is_some()
+}
+
+/// Whether two revisions of a service have the same template, or neither is retained.
+fn has_same_template(state: &State, service: &Service, first: u32, second: u32) -> bool {
+    let first = state.revision_of(service.id, first);
+    let second = state.revision_of(service.id, second);
+    first.map(|record| &record.spec.template) == second.map(|record| &record.spec.template)
 }
 
 /// Returns whether the node that stops a replica has to keep its writable layers for a successor.

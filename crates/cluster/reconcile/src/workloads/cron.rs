@@ -28,8 +28,11 @@ const LABELS_JOB_UID: [&str; 2] = ["batch.kubernetes.io/controller-uid", "contro
 
 /// Returns the retained runs of a cron job, oldest first.
 pub(crate) fn runs(state: &State, service: &Service) -> Vec<Service> {
-    let own = |run: &&Service| run.owner == Some(service.id) && !run.deleting;
-    let mut runs: Vec<Service> = state.services_in(&service.namespace).filter(own).cloned().collect();
+    let mut runs: Vec<Service> = state
+        .services_in(&service.namespace)
+        .filter(|run| run.owner == Some(service.id) && !run.deleting)
+        .cloned()
+        .collect();
     runs.sort_by_key(|run| (run.created_at, run.id));
     runs
 }
@@ -259,16 +262,18 @@ fn record_last_success(builder: &mut PlanBuilder<'_>, runs: &[Service]) {
 /// Deletes the oldest runs beyond the history limits.
 fn reap(builder: &mut PlanBuilder<'_>, cron: &CronSpec, runs: &[Service]) {
     for (failed, kept) in [(false, cron.history_succeeded), (true, cron.history_failed)] {
-        let alike = |run: &&Service| {
-            run.job
-                .ended
-                .as_ref()
-                .is_some_and(|end| end.failure.is_some() == failed)
-        };
-        let ended: Vec<&Service> = runs.iter().filter(alike).collect();
+        let ended: Vec<&Service> = runs
+            .iter()
+            .filter(|run| ended_in_failure(run) == Some(failed))
+            .collect();
         let surplus = ended.len().saturating_sub(kept as usize);
         ended.into_iter().take(surplus).for_each(|run| delete(builder, run));
     }
+}
+
+/// Returns whether a run has failed; `None` if it has not ended.
+fn ended_in_failure(run: &Service) -> Option<bool> {
+    run.job.ended.as_ref().map(|end| end.failure.is_some())
 }
 
 /// Marks a run for deletion. One with finalizers continues until they are gone; see [`finish_deletion`].

@@ -135,15 +135,17 @@ fn start(builder: &mut PlanBuilder<'_>, slot: Slot, goal: Goal) -> bool {
 /// Completes a job's rollout once no replica of an earlier revision is running.
 pub(crate) fn complete_rollout(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
     let running = builder.service.rollout.as_deref().is_some_and(Rollout::is_running);
-    let stale = |replica: &Replica| {
-        let replaceable = wanted.slots.contains(&replica.slot) && !replica.observed.phase.is_terminal();
-        !builder.service.is_current(replica.revision) && replaceable
-    };
-    if running && !builder.replicas().any(stale) {
+    if running && !builder.replicas().any(|replica| is_stale(builder, replica, wanted)) {
         let now = builder.view.now;
         if let Some(rollout) = &mut builder.edit_service().rollout {
             rollout.state = RolloutState::Completed;
             rollout.ended_at = Some(now);
         }
     }
+}
+
+/// Whether a replica of an earlier revision has yet to end in a slot that the job wants.
+fn is_stale(builder: &PlanBuilder<'_>, replica: &Replica, wanted: &DesiredSlots) -> bool {
+    let replaceable = wanted.slots.contains(&replica.slot) && !replica.observed.phase.is_terminal();
+    !builder.service.is_current(replica.revision) && replaceable
 }

@@ -167,14 +167,16 @@ fn failure(
 /// restart.
 fn last_exit_suffix(builder: &PlanBuilder<'_>) -> String {
     let replicas = builder.replicas();
-    let describe_exit = |replica: &Replica| {
-        last_exit(replica).or_else(|| Some(replica.observed.message.to_string()).filter(|text| !text.is_empty()))
-    };
     let ended = replicas.filter_map(|replica| Some((replica, describe_exit(replica)?)));
     ended
         .max_by_key(|(replica, _)| replica.created_at)
         .map(|(replica, how)| format!("; {}: {how}", display_name(builder.view.state, replica)))
         .unwrap_or_default()
+}
+
+/// Returns the replica's exit status, or else its message if it has one.
+fn describe_exit(replica: &Replica) -> Option<String> {
+    last_exit(replica).or_else(|| Some(replica.observed.message.to_string()).filter(|text| !text.is_empty()))
 }
 
 /// Returns a failure if the job is incomplete and no replica is running or can start.

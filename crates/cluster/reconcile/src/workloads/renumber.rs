@@ -7,9 +7,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use gantry_model::Timestamp;
-use gantry_model::object::{Replica, Slot};
+use gantry_model::object::Slot;
 use gantry_model::phase::Phase;
-use gantry_model::spec::{Mode, ServiceSpec};
+use gantry_model::spec::Mode;
 use gantry_state::Op;
 
 use crate::builder::PlanBuilder;
@@ -41,17 +41,15 @@ pub(crate) fn keep_best(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) ->
     if service.metadata.selector.is_none() || !matches!(service.spec.mode, Mode::Replicated { .. }) {
         return false;
     }
-    let is_surplus = |replica: &&Replica| replica.is_active() && !wanted.contains(replica.slot);
     let removed: BTreeSet<Slot> = builder
         .replicas()
-        .filter(is_surplus)
+        .filter(|replica| replica.is_active() && !wanted.contains(replica.slot))
         .map(|replica| replica.slot)
         .collect();
-    let needs_slot = |spec: &ServiceSpec| replica_adoption::slot_obstacle(&service.namespace, spec).is_some();
     let mut revisions = builder.view.state.revisions_of(service.id);
     if removed.is_empty()
         || service.spec.template.identity.has_stable_names()
-        || revisions.any(|revision| needs_slot(&revision.spec))
+        || revisions.any(|revision| replica_adoption::slot_obstacle(&service.namespace, &revision.spec).is_some())
     {
         return false;
     }

@@ -355,12 +355,8 @@ pub(crate) fn adopt_replicas(builder: &mut PlanBuilder<'_>) -> bool {
         return adopters(state, workload).next().is_some();
     }
     let adopted = state.adoptable_services(&workload.namespace).flat_map(|source| {
-        let is_own = move |replica: &&Replica| {
-            accepts(state, workload, replica)
-                && adopter(state, source, replica).is_some_and(|first| first.id == workload.id)
-        };
         adoptable_replicas(state, source)
-            .filter(is_own)
+            .filter(move |replica| is_adopter(state, workload, source, replica))
             .map(move |replica| (source, replica))
     });
     let adopted: Vec<(&Service, &Replica)> = adopted.collect();
@@ -390,6 +386,11 @@ pub(crate) fn adopt_replicas(builder: &mut PlanBuilder<'_>) -> bool {
         builder.record(EventKind::Adopted, message);
     }
     true
+}
+
+/// Whether the workload accepts a replica of `source`, and takes precedence over the others that do.
+fn is_adopter(state: &State, workload: &Service, source: &Service, replica: &Replica) -> bool {
+    accepts(state, workload, replica) && adopter(state, source, replica).is_some_and(|first| first.id == workload.id)
 }
 
 /// Moves replicas of other services to free slots of `workload`, which gets the revisions that it lacks. Those beyond its desired count

@@ -13,7 +13,7 @@ use crate::reports::tally::Tally;
 use crate::reports::verdict::{Verdict, suspended, verdict};
 use crate::requirements::retry::job_failure;
 use crate::requirements::strategy;
-use crate::slots::preparation_status;
+use crate::slots::{closed_node, preparation_status};
 use crate::workloads::delete;
 
 /// The progress of a service, without the deadlines and monitor periods of its status.
@@ -146,7 +146,8 @@ fn message(state: &State, service: &Service, replicas: &[&Replica], wanted: u32,
     let first_warning = newest_first
         .iter()
         .find_map(|replica| Some(format!("{}: {}", display_name(state, replica), warning(replica)?)));
-    let obstacle = first_problem.filter(|_| updated < wanted);
+    let obstacle = first_problem.or_else(|| closed_node::describe_rollout(state, service));
+    let obstacle = obstacle.filter(|_| updated < wanted);
     match (fetching.or(obstacle).or(first_warning), failed) {
         (Some(first_problem), _) => format!("{count}; {first_problem}"),
         (_, Some(rollout)) => format!("{count}; the last update failed: {}", rollout.message),

@@ -15,7 +15,7 @@ use crate::requirements::retry::job_failure;
 use crate::requirements::unhealthy::is_kept_unhealthy;
 use crate::requirements::{depends, strategy};
 use crate::scaling::sleep;
-use crate::slots::{fence, preparation_status, stateful};
+use crate::slots::{closed_node, fence, preparation_status, stateful};
 
 /// Consecutive rejections after which a slot counts as failed. The backoff reaches the third attempt after 15 s.
 const REJECTIONS_MAX: usize = 3;
@@ -152,8 +152,10 @@ fn pending_reason(state: &State, service: &Service, tally: &Tally<'_>) -> String
         None if limits.is_some_and(|limits| limits.replacement == Replacement::OnDelete) => {
             "old replicas are replaced only when their pods are deleted".to_string()
         }
-        // The slot of an exclusive replica that was stopped on an unreachable node stays empty.
-        None if crate::is_exclusive(&service.spec) => describe_unfenced(state, service).unwrap_or_default(),
+        // An exclusive slot has no successor that could explain the wait.
+        None if crate::is_exclusive(&service.spec) => describe_unfenced(state, service)
+            .or_else(|| closed_node::describe_rollout(state, service))
+            .unwrap_or_default(),
         reason => reason.unwrap_or_default(),
     }
 }

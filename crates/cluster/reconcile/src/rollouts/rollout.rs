@@ -31,7 +31,7 @@ use crate::requirements::{budget, unhealthy};
 use crate::rollouts::rollback::{rollback_to, rollback_warning};
 use crate::rollouts::{failures, surplus};
 use crate::slots::progress::{SlotProgress, progress};
-use crate::slots::{fence, overlap, stage, stateful};
+use crate::slots::{closed_node, fence, overlap, stage, stateful};
 
 /// Returns the goal of each slot, and advances the stored rollout.
 pub(crate) fn goals(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots, slots: &[Slot]) -> Vec<(Slot, Goal)> {
@@ -310,7 +310,7 @@ fn schedule(
     let next = next_batch(slots, most, stateful::is_ordered(builder.service));
     let order = overlap::order(builder, config, slots.len());
     let mut batch = within_budget(builder, &next, slots, order);
-    batch.retain(|slot| fence::unfenced(builder, *slot).is_none());
+    batch.retain(|slot| exclusive_obstacle(builder, *slot).is_none());
     if batch.is_empty() && !next.is_empty() {
         wait_or_pause(builder, rollout, config, &next);
         return Vec::new();
@@ -459,12 +459,20 @@ fn wait_or_pause(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout, config: &
         builder.requeue_at(due);
         return;
     }
-    let unfenced = next.iter().find_map(|slot| fence::unfenced(builder, *slot));
-    let why = unfenced.or_else(|| budget::describe_exhausted(builder.budget?));
+    let obstacle = next.iter().find_map(|slot| exclusive_obstacle(builder, *slot));
+    let why = obstacle.or_else(|| budget::describe_exhausted(builder.budget?));
     rollout.message = why.unwrap_or_else(|| "its disruption budget allows no disruption".to_string());
     rollout.state = RolloutState::Paused;
     rollout.ended_at = Some(builder.view.now);
     builder.record(EventKind::RolloutPaused, rollout.message.clone());
+}
+
+/// Returns why an exclusive slot would get no running successor if its replacement began now.
+fn exclusive_obstacle(builder: &PlanBuilder<'_>, slot: Slot) -> Option<String> {
+    let mut replicas = builder.slot(slot).iter();
+    fence::unfenced(builder, slot).or_else(|| {
+        replicas.find_map(|replica| closed_node::describe_wait(builder.view.state, builder.service, replica))
+    })
 }
 
 pub(crate) fn complete(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout) {

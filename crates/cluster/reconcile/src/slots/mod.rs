@@ -4,6 +4,7 @@
 //! with the replicas that have left their slots.
 
 pub(crate) mod backoff;
+pub(crate) mod closed_node;
 pub(crate) mod drain;
 pub(crate) mod eviction;
 pub(crate) mod fence;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use gantry_leader::NodeInfo;
 use gantry_model::assignment_digest::AssignmentDigest;
 use gantry_model::object::Role;
-use gantry_model::{ApiError, DurationMs, NodeId, Timestamp};
+use gantry_model::{ApiError, DurationMs, NodeId};
 use gantry_proto::decode_frame;
 use gantry_proto::internal::{Hello, agent_message};
 use gantry_raft::Leader;
@@ -23,7 +23,7 @@ use super::task::{self, Admitted};
 use super::udp_heartbeat::UdpHeartbeats;
 use super::{origin, registration, report};
 use crate::context::Context;
-use crate::context::term::{ReportKind, ReportLimiter, TermHandle, Turn};
+use crate::context::term::{ReportKind, ReportLimiter, TermHandle};
 
 /// What a server needs to open sessions.
 pub(super) struct SessionOpener {
@@ -68,8 +68,11 @@ impl SessionOpener {
         let node_info = self.admit(&term, origin, node_info).await?;
 
         let mut turn = term.reports.first_turn(origin.node).await;
-        self.check_not_overtaken(&term, &turn, &node_info, clock.now)
-            .map_err(|error| from_error(&error))?;
+        if !turn.admit_hello(clock) {
+            let reason = "has sent a later hello; retrying succeeds if its clock was set back";
+            let error = ApiError::unavailable(format!("node {}", node_info.name), reason);
+            return Err(from_error(&error));
+        }
         let reporter = turn.supersede();
         turn.record_hello(clock.now);
         let registered = registration::register(&self.context, &term, turn, &node_info, origin.source).await;
@@ -141,28 +144,6 @@ impl SessionOpener {
             tokio::time::sleep(RETRY_DELAY.to_std()).await;
         }
         Err(not_leader())
-    }
-
-    /// Refuses a hello that the node sent before that of its open session, as a stalled follower relays it once it resumes.
-    ///
-    /// The node's clock may have been set back instead. It is then refused only while its previous session is open and has the lease.
-    fn check_not_overtaken(
-        &self,
-        term: &TermHandle,
-        turn: &Turn,
-        node_info: &NodeInfo,
-        sent_at: Timestamp,
-    ) -> Result<(), ApiError> {
-        let (lease_until, has_session) = term.leases().last_renewal(node_info.id);
-        let is_connected = has_session && self.context.env.monotonic() < lease_until;
-        let state = self.context.raft.shared_state();
-        let known = state.node(node_info.id);
-        let is_same_boot = known.is_some_and(|known| known.facts.instance == node_info.facts.instance);
-        if is_connected && is_same_boot && sent_at < turn.hello_at() {
-            let object = format!("node {}", node_info.name);
-            return Err(ApiError::unavailable(object, "has opened a newer session"));
-        }
-        Ok(())
     }
 
     /// Checks that the machine may use the node's identity.

@@ -10,10 +10,15 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use gantry_leader::Clocks;
 use gantry_model::id_map::IdMap;
-use gantry_model::{ApiError, NodeId, Timestamp};
+use gantry_model::{ApiError, DurationMs, NodeId, Timestamp};
 use gantry_state::Op;
 use tokio::sync::{OwnedMutexGuard, mpsc, watch};
+
+/// How much the transit times of two hellos may differ if neither was held up. An agent waits longer before it gives up a request, so two
+/// hellos that a stalled server releases together differ by more.
+const TRANSIT_JITTER_MAX: DurationMs = DurationMs(250);
 
 /// The reports on their way to the controller. A position in it counts the operations since the start of the term.
 #[derive(Debug)]
@@ -33,6 +38,8 @@ struct Newest {
     session: u64,
     /// When it sent its hello, by its own clock.
     hello_at: Timestamp,
+    /// The last hello that was refused as older: when it was sent, and when it arrived.
+    refused: Option<Clocks>,
     /// The position after its last queued operation.
     queued_until: u64,
 }
@@ -120,15 +127,23 @@ impl Turn {
         }
     }
 
-    /// Returns when the node sent its last accepted hello, by its own clock.
-    #[must_use]
-    pub fn hello_at(&self) -> Timestamp {
-        self.0.hello_at
+    /// Returns whether the first hello of a session may replace what the node has reported. `hello` has the node's time in it, and the
+    /// monotonic time of its arrival.
+    ///
+    /// One that is older than the last accepted hello was either held up, for example by a stalled follower, or the node's clock was set
+    /// back. It is refused. Only in the second case does the agent retry, with a clock that has advanced by as much as this server's.
+    pub fn admit_hello(&mut self, hello: Clocks) -> bool {
+        if hello.now >= self.0.hello_at {
+            return true;
+        }
+        let refused = self.0.refused.replace(hello);
+        refused.is_some_and(|refused| is_retry_of(refused, hello))
     }
 
     /// Records the time of an accepted hello.
     pub fn record_hello(&mut self, sent_at: Timestamp) {
         self.0.hello_at = sent_at;
+        self.0.refused = None;
     }
 }
 
@@ -180,4 +195,11 @@ mod tests {
         queue.mark_written(0);
         assert!(queue.flush(&turn).now_or_never().is_some());
     }
+}
+
+/// Returns whether `second` was sent after `first`, and took as long to arrive.
+fn is_retry_of(first: Clocks, second: Clocks) -> bool {
+    let between_sends = second.now.since(first.now);
+    let between_arrivals = second.monotonic - first.monotonic;
+    second.now > first.now && between_sends.0.abs_diff(between_arrivals.0) <= TRANSIT_JITTER_MAX.0
 }

@@ -3,6 +3,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -26,6 +27,9 @@ use super::{NODE, Net, Server, TIMEOUT, cluster, eventually, node, with_leader};
 use crate::context::Context;
 use crate::context::term::TermHandle;
 use crate::session::SessionService;
+
+/// An agent that retries faster would exceed the rate of reports that a node is allowed.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The agent's end of a session.
 struct Agent {
@@ -186,14 +190,34 @@ async fn a_new_run_follows_the_reports_of_the_last_and_a_delayed_hello_is_refuse
         .await;
     first.close().await;
 
-    let (_, second) = open_at_leader(&servers, 0, &hello("second", 3)).await;
+    let (_, second) = open_at_leader(&servers, 0, &hello("second", 300)).await;
     assert!(leader.raft.state().image(&digest).is_some());
-    assert!(Agent::open(&leader, hello("second", 2)).await.is_err());
-    assert_eq!(stored_hello(&leader).await, 3);
+    assert!(Agent::open(&leader, hello("second", 200)).await.is_err());
+    assert_eq!(stored_hello(&leader).await, 300);
 
-    // Without an open session, an earlier time is that of a clock which was set back.
+    // After the node has shut down, a stalled follower releases two attempts at once.
     second.close().await;
-    open_at_leader(&servers, 0, &hello("third", 2)).await;
+    for number in [1, 100] {
+        assert!(Agent::open(&leader, hello("second", number)).await.is_err());
+    }
+    assert_eq!(stored_hello(&leader).await, 300);
+
+    // An agent whose clock was set back retries, each time with its current time.
+    let booted_at = System.monotonic();
+    let retrying = async {
+        loop {
+            let mut attempt = hello("third", 2);
+            if let agent_message::Message::Hello(hello) = &mut attempt {
+                hello.clock_ms += (System.monotonic() - booted_at).0;
+            }
+            let (leader, _) = leader_after(&servers, 0).await;
+            if Agent::open(&leader, attempt).await.is_ok() {
+                return;
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, retrying).await.expect("a session opens");
     assert_eq!(stored_hello(&leader).await, 2);
     for server in servers {
         server.shutdown().await;

@@ -181,6 +181,16 @@ impl Context {
         })))
     }
 
+    /// Returns a context without the limit of [`Context::in_term`], to store the result of an external action that cannot be repeated.
+    /// The write needs a precondition of its own.
+    #[must_use]
+    pub fn in_any_term(&self) -> Self {
+        Self(Box::new(Handles {
+            raft: self.raft.in_any_term(),
+            components: self.components.clone(),
+        }))
+    }
+
     /// Returns the ports of the servers, which nothing may publish.
     pub(crate) fn server_ports(&self) -> Vec<u16> {
         let members = self.raft.members();

@@ -346,6 +346,38 @@ async fn the_next_leader_continues_to_confirm_a_session() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_deposed_leader_stores_the_refresh_token_that_it_was_waiting_for() {
+    // The next leader leaves a quarter of this time for the answer.
+    let fixture = Fixture::start(3, 6 * SOON_MS).await;
+    let ann = fixture.sign_in().await;
+    let gate = fixture.provider.lock().response_gate.clone();
+    let delay = gate.lock().await;
+    until(async || fixture.provider.lock().issued == 2).await;
+    let status = fixture.cluster.status().await.expect("there is a leader");
+    let follower = status
+        .servers
+        .iter()
+        .find(|server| !server.leader)
+        .expect("three servers");
+    let transfer = api::ChangeServerRequest {
+        action: api::change_server_request::Action::TransferLeader.into(),
+        server: follower.id.clone(),
+        ..Default::default()
+    };
+    let admin = fixture.cluster.admin();
+    let transferred = admin.cluster().change_server(admin.request(transfer)).await;
+    transferred.expect("the follower leads");
+    drop(delay);
+    until(async || {
+        let provider = fixture.provider.lock();
+        assert!(!provider.is_disabled, "a refresh token was used twice");
+        provider.issued > 2
+    })
+    .await;
+    until(async || ann.who_am_i().await.is_ok()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_flood_stops_neither_an_id_token_nor_a_sign_out() {
     let fixture = Fixture::start(1, NEVER_MS).await;
     let ann = fixture.sign_in().await;

@@ -170,6 +170,8 @@ async fn recheck(context: &Context, provider: &Provider, claimed: Session) {
             vec![Op::put(session)]
         }
     };
+    // The provider has spent the refresh token, so its successor must be stored even if another server leads by now.
+    let context = context.in_any_term();
     for _ in 0..STORE_ATTEMPTS {
         let storing = context.commit_unchecked(|state| Ok(unless_superseded(state, &claimed, &ops, context.env.now())));
         match storing.await {

@@ -32,6 +32,8 @@ pub struct Inner {
     pub groups: Vec<&'static str>,
     /// The requests whose path starts with this fail.
     pub failing_path: Option<&'static str>,
+    /// Held by a test to delay the responses of the token endpoint, whose requests take effect at once.
+    pub response_gate: Arc<tokio::sync::Mutex<()>>,
     pub is_disabled: bool,
     pub is_device_approved: bool,
     /// The number of refresh tokens so far, which is also the only valid one.
@@ -48,6 +50,7 @@ impl FakeProvider {
             url: format!("http://{}", listener.local_addr().expect("an address")),
             groups: vec!["dev", "system:masters"],
             failing_path: None,
+            response_gate: Arc::default(),
             is_disabled: false,
             is_device_approved: false,
             issued: 0,
@@ -90,6 +93,10 @@ impl FakeProvider {
         let path = request.uri().path().to_string();
         let body = request.into_body().collect().await.unwrap_or_default().to_bytes();
         let (status, body) = self.lock().respond(&path, &parse(&body));
+        if path == "/token" {
+            let gate = self.lock().response_gate.clone();
+            drop(gate.lock().await);
+        }
         let response = Response::builder()
             .status(status)
             .header("content-type", "application/json");

@@ -58,6 +58,15 @@ impl Replicated {
         }
     }
 
+    /// Returns a handle without the limit of [`Replicated::in_term`].
+    #[must_use]
+    pub fn in_any_term(&self) -> Self {
+        Self {
+            inner: self.inner.clone(),
+            term: None,
+        }
+    }
+
     /// Returns whether this handle can commit in `term`.
     #[must_use]
     pub fn can_commit_in(&self, term: u64) -> bool {

@@ -224,16 +224,21 @@ impl<'a> PlanBuilder<'a> {
     /// Creates a replica of `revision` in `slot`, to be placed immediately unless dependencies block it. Does nothing if the limits of
     /// the namespace refuse it, or while another replica initializes the service.
     pub(crate) fn create(&mut self, slot: Slot, revision: u32) {
+        self.try_create(slot, revision);
+    }
+
+    /// Like [`Self::create`], but returns whether it has created the replica, which a quota, for example, can prevent.
+    pub(crate) fn try_create(&mut self, slot: Slot, revision: u32) -> bool {
         if !self.recovers_replicas() && self.slot(slot).last().is_some_and(|last| last.is_stopped_by_node()) {
-            return;
+            return false;
         }
         if self.refusal(slot, revision).is_some() {
             self.plan.awaits_quota = true;
-            return;
+            return false;
         }
         let initialization = self.claim_initialization(slot, revision);
         if initialization == Initialization::Pending {
-            return;
+            return false;
         }
         let spec = self.spec_of(revision);
         if let Some(allowance) = &mut self.allowance {
@@ -285,6 +290,7 @@ impl<'a> PlanBuilder<'a> {
             self.place(&replica);
         }
         self.push(Op::Put(Box::new(Object::Replica(replica))));
+        true
     }
 
     /// Decides whether a replica that is about to be created runs the init containers that run once.

@@ -8,6 +8,7 @@
 
 use std::cmp::Reverse;
 
+use gantry_model::event::EventKind;
 use gantry_model::object::{Node, Replica, Rollout, RolloutState, Slot};
 use gantry_model::spec::{Mode, UpdateOrder};
 use gantry_scheduler::Disruption;
@@ -19,7 +20,7 @@ use crate::slots::fence;
 use crate::slots::placement_status::{PlacementStatus, placement_status};
 use crate::slots::slot::Verdict;
 use crate::workloads::job_end;
-use crate::workloads::job_slot::{job_verdict, occupies};
+use crate::workloads::job_slot::{job_verdict, occupies, rerun_warning};
 
 /// Stops outdated and misplaced replicas, and starts the slots that may start.
 pub(crate) fn run_all(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
@@ -121,7 +122,11 @@ fn start(builder: &mut PlanBuilder<'_>, slot: Slot, goal: Goal) -> bool {
     }
     match job_verdict(builder, replicas, goal) {
         Verdict::Create => {
-            builder.create(slot, goal.revision);
+            if builder.try_create(slot, goal.revision)
+                && let Some(warning) = replicas.last().and_then(|last| rerun_warning(builder, last))
+            {
+                builder.record(EventKind::Warning, warning);
+            }
             true
         }
         Verdict::Wait(at) => {

@@ -4,6 +4,7 @@ use gantry_model::object::Replica;
 use gantry_model::phase::Phase;
 
 use crate::builder::PlanBuilder;
+use crate::names::display_name;
 use crate::plan::Goal;
 use crate::slots::placement_status::{may_still_run, node_is_live};
 use crate::slots::slot::{Verdict, is_terminating, verdict};
@@ -34,4 +35,20 @@ pub(crate) fn job_verdict(builder: &PlanBuilder<'_>, replicas: &[&Replica], goal
         Some(at) if at > now => Verdict::Wait(at),
         Some(_) | None => Verdict::Create,
     }
+}
+
+/// Returns the warning for a slot that runs again although the outcome of its `previous` replica is unknown.
+pub(crate) fn rerun_warning(builder: &PlanBuilder<'_>, previous: &Replica) -> Option<String> {
+    let state = builder.view.state;
+    let node = previous.node?;
+    let is_unknown = previous.observed.phase == Phase::Lost || may_still_run(builder.view, previous);
+    // A new revision is meant to run again.
+    (is_unknown && builder.service.is_current(previous.revision)).then(|| {
+        format!(
+            "{} is started again, because node {} cannot report the outcome of replica {}: its work may be done twice",
+            display_name(state, previous),
+            state.node_name(node),
+            previous.id
+        )
+    })
 }

@@ -1,5 +1,6 @@
 //! Jobs.
 
+use gantry_model::event::EventKind;
 use gantry_model::object::NodeStatus;
 use gantry_model::phase::{Observed, Phase};
 use gantry_model::spec::Mode;
@@ -71,7 +72,7 @@ fn permanently_failed_replica_is_not_replaced() {
 }
 
 #[test]
-fn replica_lost_with_its_node_runs_again() {
+fn replica_lost_with_its_node_runs_again_with_a_warning() {
     let (mut world, _) = World::with_nodes(2);
     let id = world.apply_spec("import", job(1, 1));
     world.reconcile_all();
@@ -84,6 +85,12 @@ fn replica_lost_with_its_node_runs_again() {
     world.edit_node(node, |node| node.status = NodeStatus::Down);
     world.rounds(10);
     assert!(converged(&world.state, id).done, "{:#?}", world.describe());
+    let warnings = world.state.events().filter(|event| event.kind == EventKind::Warning);
+    let messages: Vec<String> = warnings.map(|event| event.message).collect();
+    assert!(
+        matches!(&messages[..], [only] if only.starts_with("import.1 is started again")),
+        "{messages:?}"
+    );
 }
 
 #[test]

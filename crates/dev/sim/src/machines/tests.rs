@@ -164,6 +164,19 @@ fn a_gang_gets_machines_only_if_all_of_it_fits() {
 }
 
 #[test]
+fn a_gang_that_needs_two_machines_gets_them_after_a_failure_of_its_pool() {
+    let mut world = World::new(1, &[POOL]);
+    world.cloud.fault = Some(Fault::BadImage);
+    let mut spec = service(2, 3);
+    spec.placement.gang = Some(serde_json::from_value(json!({ "name": "train" })).expect("a gang"));
+    world.apply("train", spec);
+    world.run(20);
+    world.cloud.fault = None;
+    world.run(200);
+    check(&mut world, 4, 2);
+}
+
+#[test]
 fn machines_that_are_smaller_than_described_are_not_created_again_and_again() {
     let mut world = World::new(1, &[POOL]);
     world.actual_cpu = Some(MilliCpu::cores(2));

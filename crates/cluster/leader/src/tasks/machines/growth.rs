@@ -4,7 +4,7 @@
 //! the machines that are on their way join. While replicas are left, it adds one machine of the pool that takes the most of them. Like the
 //! scheduler it is greedy, so a perfect packing may need fewer.
 //!
-//! **Invariant:** a machine is added only if a pending replica is placed on it, and for a gang only if the gang then starts.
+//! **Invariant:** a machine is added only if a pending replica is placed on it, and for a gang only if the pools can provide all that the gang needs.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -42,7 +42,9 @@ const NODE_PREFIX_DEFAULT: u8 = 24;
 pub(super) struct Offer<'a> {
     pub(super) pool: &'a Pool,
     pub(super) vacancies: usize,
-    /// Why it adds no more than that, such as `is at its maximum of 3 machines`.
+    /// Further machines below its maximum, which it adds only once those have joined.
+    pub(super) deferred: usize,
+    /// Why it adds no more than its vacancies, such as `is at its maximum of 3 machines`.
     pub(super) limit: String,
 }
 
@@ -260,9 +262,14 @@ impl<'a> Trial<'a> {
     fn serve_gang(&mut self, mut requests: Vec<Request>, needed: usize) {
         let all = requests.clone();
         let mut attempt = self.clone();
+        // A pool that adds one machine at a time would otherwise never begin with a gang that needs two.
+        for offer in &mut attempt.offers {
+            offer.vacancies += std::mem::take(&mut offer.deferred);
+        }
         attempt.place(&mut requests);
         attempt.add_machines(&mut requests);
         if all.len() - requests.len() >= needed {
+            attempt.defer_additions(self);
             *self = attempt;
             return self.note_unserved(&requests);
         }
@@ -277,6 +284,22 @@ impl<'a> Trial<'a> {
         for request in all {
             let text = "the machine pools cannot add enough machines for the whole gang";
             self.note(request.service, text.to_string());
+        }
+    }
+
+    /// Restores the limits that the offers had `before`, and drops the additions since then that exceed them. A later plan repeats those.
+    fn defer_additions(&mut self, before: &Self) {
+        let planned = self.growth.additions.split_off(before.growth.additions.len());
+        self.offers.clone_from(&before.offers);
+        for pool in planned {
+            let offer = self.offers.iter_mut().find(|offer| offer.pool.name == pool.name);
+            let offer = offer.expect("each addition is from an offer");
+            if offer.vacancies > 0 {
+                offer.vacancies -= 1;
+                self.growth.additions.push(pool);
+            } else {
+                offer.deferred -= 1;
+            }
         }
     }
 

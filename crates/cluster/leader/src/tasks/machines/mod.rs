@@ -242,6 +242,7 @@ fn offer<'a>(state: &State, pool: &'a Pool, has_list: bool, now: Timestamp, repo
     Offer {
         pool,
         vacancies: allowed.min(below_max),
+        deferred: if has_list { below_max.saturating_sub(allowed) } else { 0 },
         limit: match below_max <= allowed {
             true => format!("is limited by its maximum of {}", plural(pool.max, "machine")),
             false => limit,

@@ -318,6 +318,11 @@ fn a_list_that_fails_or_is_empty_deletes_nothing() {
     let set_mode = |mode| fs::set_permissions(fixture.dir.join("provider"), fs::Permissions::from_mode(mode));
     set_mode(0o757).expect("the mode can be set");
     fixture.until_reports("another user can change");
+    // `doctor` ignores a task that has been failing for less than a minute.
+    within(Duration::from_secs(120), "doctor names the pool", || {
+        let findings = fixture.cluster.gantry(&["doctor"]).out;
+        findings.contains("its provider fails").then_some(()).ok_or(findings)
+    });
     let processes = fixture
         .cluster
         .lab

@@ -6,7 +6,7 @@
 mod inspection;
 mod provider;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use gantry_leader::tasks::machines::{Call, Inputs, Pool, Reply, Round, Scaler};
 use gantry_model::cloud_init::{HEADER, user_data};
 use gantry_model::object::{Machine, Role};
 use gantry_model::panic::contain;
-use gantry_model::{ApiError, NodeId};
+use gantry_model::{ApiError, Name, NodeId};
 use gantry_pki::{CaDigest, Token};
 use gantry_state::{Outcome, Precondition, State, Transaction};
 
@@ -35,6 +35,8 @@ const PAUSE_FACTOR: u32 = 20;
 pub struct ScaleMachinePools {
     scaler: Scaler,
     calls: Jobs<Call, Reply>,
+    /// The pools whose last list has failed. They neither grow nor shrink.
+    unlisted: BTreeSet<Name>,
 }
 
 #[tonic::async_trait]
@@ -52,6 +54,12 @@ impl Task for ScaleMachinePools {
             let reply = call
                 .output
                 .unwrap_or_else(|| Reply::Failed("the call was interrupted".to_string()));
+            if let Call::List(pool) = &call.key {
+                match reply {
+                    Reply::Done(_) => self.unlisted.remove(pool),
+                    Reply::Failed(_) => self.unlisted.insert(pool.clone()),
+                };
+            }
             self.scaler.finish(call.key, reply, context.env.monotonic());
         }
         let view = context.raft.as_leader().await;
@@ -85,6 +93,11 @@ impl Task for ScaleMachinePools {
         }
         term.machines.store(Arc::new(round.report));
         Ok(Next::Within(pause))
+    }
+
+    fn failure(&self) -> Option<String> {
+        let pool = self.unlisted.first()?;
+        Some(format!("pool {pool}: its provider fails; see `gantry node machines`"))
     }
 }
 

@@ -94,6 +94,9 @@ pub struct Machine {
     /// How far a shutdown of the node has affected the replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     shutdown: Option<Shutdown>,
+    /// When this agent took the replica over from a shutdown.
+    #[serde(skip)]
+    booted_at: Option<Timestamp>,
     /// How long the replica may be active.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     deadline: Option<DurationMs>,
@@ -160,6 +163,7 @@ impl Machine {
             is_fenced: false,
             eviction: None,
             shutdown: None,
+            booted_at: None,
             deadline: None,
             active_since: None,
             has_expired: false,
@@ -184,7 +188,7 @@ impl Machine {
     /// sequence therefore jumps to the current time, which advances faster than reports are sent.
     pub fn resume(&mut self, now: Timestamp) -> Option<Observed> {
         self.observed.sequence = (self.observed.sequence + 1).max(now.0);
-        self.resume_after_shutdown();
+        self.resume_after_shutdown(now);
         self.is_unverified = self.is_supervising();
         self.resume_listening(now);
         self.observe(now);

@@ -31,9 +31,6 @@ use crate::plan::View;
 use crate::requirements::exclusive::is_exclusive;
 use crate::slots::placement_status::{may_still_run, node_is_live};
 
-/// Why a replica is evicted once it is guaranteed to have stopped.
-const REASON_LEASE_LOST: &str = "its node lost its lease and stopped it";
-
 /// Whether all unreachable `replicas` of an exclusive slot are fenced. Evicts those guaranteed to have stopped, and
 /// requeues the service for the others.
 pub(crate) fn is_clear(builder: &mut PlanBuilder<'_>, replicas: &[&Replica]) -> bool {
@@ -60,14 +57,21 @@ fn fence(builder: &mut PlanBuilder<'_>, replica: &Replica) -> bool {
     }
     if replica.desired < Desired::Stop {
         // Until this is committed, the node would start the replica again if it reconnected.
-        builder.terminate(
-            replica,
-            StopReason::new(StopCause::NodeDown, REASON_LEASE_LOST),
-            Disposition::Stop,
-        );
+        let reason = reason_of_eviction(builder.view.state, replica);
+        builder.terminate(replica, reason, Disposition::Stop);
         return false;
     }
     true
+}
+
+/// Returns why a replica is evicted once it is guaranteed to have stopped.
+fn reason_of_eviction(state: &State, replica: &Replica) -> StopReason {
+    let node = replica.node.and_then(|id| state.node(id));
+    let message = match node.is_some_and(Node::was_shut_down) {
+        true => "its node was shut down",
+        false => "its node lost its lease and stopped it",
+    };
+    StopReason::new(StopCause::NodeDown, message)
 }
 
 /// Whether a replica may be running on a node that cannot report its exit.

@@ -1,6 +1,6 @@
 //! Ordered and exclusive slots.
 
-use gantry_model::object::{Availability, NodeStatus, Slot};
+use gantry_model::object::{Availability, NodeCondition, NodeStatus, Slot};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{Mode, ServiceSpec, StartOrder, Stateful, UpdateConfig};
 use gantry_model::{DurationMs, NodeId, ServiceId};
@@ -206,6 +206,20 @@ fn exclusive_successor_waits_for_fencing() {
     world.edit_node(node, |node| node.status = NodeStatus::Ready);
     world.rounds(3);
     assert_eq!(world.endpoints(id).len(), 1);
+}
+
+#[test]
+fn eviction_after_a_shutdown_does_not_blame_the_lease() {
+    let (mut world, _) = World::with_nodes(3);
+    let (id, node) = exclusive(&mut world);
+    let old = world.endpoints(id)[0].id;
+    world.edit_node(node, |node| {
+        node.status = NodeStatus::Down;
+        node.facts.conditions.insert(NodeCondition::ShutDown);
+    });
+    world.rounds(25);
+    let evicted = world.state.replica(old).expect("its node has not reported its exit");
+    assert_eq!(evicted.desired_reason.to_string(), "its node was shut down");
 }
 
 #[test]

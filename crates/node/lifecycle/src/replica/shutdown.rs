@@ -46,10 +46,17 @@ impl Machine {
     }
 
     /// Lets a suspended replica start again.
-    pub(super) fn resume_after_shutdown(&mut self) {
+    pub(super) fn resume_after_shutdown(&mut self, now: Timestamp) {
         if matches!(self.state, State::Assigned | State::Active) && self.shutdown.take().is_some() {
             self.turns_since = None;
+            self.booted_at = Some(now);
         }
+    }
+
+    /// Returns whether a shutdown has stopped the containers, and none has run since the boot.
+    pub(super) fn has_not_run_since_shutdown(&self) -> bool {
+        self.booted_at
+            .is_some_and(|booted_at| self.last_exit().is_some_and(|exit| exit.at < booted_at))
     }
 
     /// Returns the outcome if the shutdown stops a main container that must not run twice. The leader runs a job again in a new

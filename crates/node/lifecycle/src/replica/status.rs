@@ -151,7 +151,7 @@ impl Machine {
     }
 
     /// Returns the last exit of a main container, preferring one that has failed the replica.
-    fn last_exit(&self) -> Option<Exit> {
+    pub(super) fn last_exit(&self) -> Option<Exit> {
         let failed = self
             .mains()
             .find(|container| container.stage() == Stage::Ended(Ending::Failed));
@@ -358,9 +358,10 @@ impl Machine {
             Some(exit) => describe(exit),
             None => "stopped before it started".to_string(),
         };
-        if self.is_fenced {
+        // A node also has no lease after its boot, but that is not what has stopped the containers.
+        if self.is_fenced && !self.has_not_run_since_shutdown() {
             message.push_str(", because the node lost its lease");
-        } else if self.shutdown.is_some() {
+        } else if self.is_fenced || self.shutdown.is_some() {
             message.push_str(", because its node was shut down");
         }
         Termination {

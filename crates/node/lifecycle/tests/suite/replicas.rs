@@ -565,6 +565,20 @@ fn a_shutdown_stops_the_containers_in_order_and_the_next_agent_starts_them_witho
 }
 
 #[test]
+fn a_replica_without_a_lease_after_the_boot_reports_the_shutdown_that_has_stopped_it() {
+    let mut fixture = Fixture::of(&[Role::Service]);
+    fixture.start(0);
+    fixture.step(Event::Shutdown);
+    fixture.exit(0, 0);
+    fixture.now = fixture.now.after(DurationMs::secs(30));
+    fixture.machine.resume(fixture.now);
+    fixture.step(Event::LeaseLost);
+    fixture.step(Event::Recovered(vec![RecoveredContainer::Missing]));
+    let outcome = (Phase::Stopped, "exit code 0, because its node was shut down");
+    assert_eq!(fixture.outcome(), outcome);
+}
+
+#[test]
 fn a_shutdown_ends_a_replica_that_must_not_run_twice_and_never_as_completed() {
     for (role, phase) in [(Role::Job, Phase::Stopped), (Role::Service, Phase::Failed)] {
         let mut policy = policy_for(role);

@@ -6,7 +6,7 @@ use gantry_model::event::EventKind;
 use gantry_model::explain::{Filter, NodeRejection};
 use gantry_model::object::{
     Availability, ConditionKind, ConditionReason, NodeStatus, Replica, Rollout, RolloutKind, RolloutState, Service,
-    Suspension,
+    StopCause, Suspension,
 };
 use gantry_model::phase::{Desired, Health, OomCause, Phase};
 use gantry_model::spec::{CronSpec, DeviceGrant, WHOLE_DEVICE, format_devices};
@@ -229,6 +229,9 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
             continue;
         };
         by_reason.add(replica, text);
+        if diagnosis.replicas.len() < REPLICAS_NAMED {
+            diagnosis.reasons.extend(describe_preemption(state, replica));
+        }
         diagnosis.replicas.push(replica.id);
         if diagnosis.hint.is_empty() {
             diagnosis.hint = hint(state, replica);
@@ -265,6 +268,20 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
         diagnosis.replica_reason.get_or_insert((names, reason));
     }
     diagnosis
+}
+
+/// Describes the preemption that has left a replica without a node.
+fn describe_preemption(state: &State, replica: &Replica) -> Option<String> {
+    if replica.node.is_some() {
+        return None;
+    }
+    let earlier = state
+        .replicas_of(replica.service)
+        .filter(|other| other.slot == replica.slot && other.id != replica.id);
+    let reason = &earlier.max_by_key(|other| other.created_at)?.desired_reason;
+    reason
+        .is(StopCause::Preempted)
+        .then(|| format!("{} was {reason}", display_name(state, replica)))
 }
 
 /// Describes the moves in progress, and those that were cancelled and may not be repeated yet.

@@ -116,6 +116,23 @@ fn preempt_old_replica(world: &mut World, id: ServiceId) {
 }
 
 #[test]
+fn a_pending_replica_is_explained_with_the_preemption_of_its_predecessor() {
+    let (mut world, nodes) = World::with_nodes(1);
+    let id = world.apply_spec("web", replicated(1));
+    world.rounds(10);
+    world.edit_node(nodes[0], |node| node.availability = Availability::Pause);
+    preempt_old_replica(&mut world, id);
+    world.rounds(10);
+    let diagnosis = explain(&world.state, Target::Service(id)).expect("it exists");
+    assert!(
+        diagnosis
+            .reasons
+            .contains(&"web.1 was preempted by shop/db".to_string()),
+        "{diagnosis:?}"
+    );
+}
+
+#[test]
 fn canary_keeps_its_share_when_an_old_replica_is_preempted() {
     let (mut world, id) = updating(4, canary(&[(25, None)]));
     world.rounds(60);

@@ -29,6 +29,7 @@ use gantry_reconcile::{TURN_WAIT_MAX, View};
 use gantry_state::{State, Transaction};
 
 use super::recovery::{self, reported};
+use super::standby::{self, StandbyPromotionError};
 use super::writes;
 use crate::volumes::csi_backups;
 
@@ -120,6 +121,8 @@ enum AbortReason {
     NewVolume { key: String },
     #[error(transparent)]
     Group(#[from] MoveError),
+    #[error(transparent)]
+    Promotion(#[from] StandbyPromotionError),
 }
 
 /// Returns the next phase of a move that can be cancelled, `None` to wait, or why it is aborted.
@@ -174,6 +177,9 @@ fn next_phase_of_replacement(view: &View<'_>, record: &VolumeMove) -> Result<Opt
         return Err(AbortReason::CopyLost {
             node: target.name.clone(),
         });
+    }
+    if record.transfer.origin == Origin::Standby {
+        standby::check_still_unplanned(state, record)?;
     }
     if record.phase == MovePhase::Stopping {
         let is_due = have_users_stopped(view, record)? && report.error.is_none();

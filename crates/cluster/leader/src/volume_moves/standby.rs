@@ -20,7 +20,7 @@ use gantry_model::object::{Availability, Node, Service, Suspension, VolumeRecord
 use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
 use gantry_model::{DurationMs, MoveId, NodeId, Timestamp};
 use gantry_reconcile::moves::{MoveError, MoveGroup, unfenced_user};
-use gantry_reconcile::usable_copies::{MissingWrites, Original, PlannedStop, is_last_standby};
+use gantry_reconcile::usable_copies::{MissingWrites, Original, PlannedStop, SpareCopy, is_last_standby};
 use gantry_state::{State, Transaction};
 
 use super::writes;
@@ -84,7 +84,13 @@ pub(super) fn maintain(state: &State, now: Timestamp, record: &VolumeMove) -> Op
         return None;
     }
     let failure = match check_automatic_promotion(state, now, record, target) {
-        Ok(true) => return Some(promote_standby(state, now, record.clone())),
+        Ok(true) => {
+            let automatic = VolumeMove {
+                failure: None,
+                ..record.clone()
+            };
+            return Some(promote_standby(state, now, automatic));
+        }
         Ok(false) => problem_of_target(state, record, target),
         Err(reason) => Some(format!("not promoted automatically: {reason}")),
     };
@@ -109,11 +115,27 @@ fn problem_of_target(state: &State, record: &VolumeMove, target: &Node) -> Optio
     group.check_eligible(state, target).err().map(|error| error.to_string())
 }
 
-/// Begins the promotion of a complete copy.
+/// Begins the promotion of a complete copy. The record's `failure` remains until the switch, as the objection that an operator has overruled.
 pub(crate) fn promote_standby(state: &State, now: Timestamp, mut record: VolumeMove) -> Transaction {
     record.taken_at = state.standby_taken_at(&record);
-    record.failure = None;
     writes::enter(state, now, &record, MovePhase::Stopping)
+}
+
+/// Checks a promotion that has begun against the target's latest report. An earlier one may have lacked the announcement of a stop,
+/// because the target could not reach the leader.
+pub(super) fn check_still_unplanned(state: &State, record: &VolumeMove) -> Result<(), StandbyPromotionError> {
+    let source = record.transfer.source;
+    let is_overruled = record.is_forced || record.failure.is_some();
+    if is_overruled || state.is_ready(source) || promote_max_age(state, record).is_none() {
+        return Ok(());
+    }
+    // The other evidence is the source's, which was already down.
+    let stop = PlannedStop::NotRuledOut;
+    if MissingWrites::of(state, record) == Some(MissingWrites::UntilPlannedStop(stop)) {
+        let node = state.node_name(source);
+        return Err(StandbyPromotionError::PlannedStop { node, stop });
+    }
+    Ok(())
 }
 
 fn volumes<'a>(state: &'a State, record: &'a VolumeMove) -> impl Iterator<Item = &'a VolumeRecord> {
@@ -250,6 +272,8 @@ pub(crate) enum StandbyPromotionError {
     MovePending,
     #[error("there is no complete copy")]
     NoCompleteCopy,
+    #[error("the copy on node {node} is being replaced, and its successor is not complete")]
+    BeingReplaced { node: String },
     #[error("it was {age} old when node {node} went down, and the maximum is {max_age}")]
     TooOld {
         age: DurationMs,
@@ -308,8 +332,9 @@ fn check_missing_writes(
     max_age: DurationMs,
 ) -> Result<(), StandbyPromotionError> {
     let node = source.name.clone();
-    match MissingWrites::of(state, record).ok_or(StandbyPromotionError::NoCompleteCopy)? {
-        MissingWrites::None => Ok(()),
+    match MissingWrites::of(state, record).ok_or_else(|| lack_of_copy(state, record))? {
+        // A user that could write after a boot is not fenced either, which is checked next.
+        MissingWrites::None | MissingWrites::AfterBoot => Ok(()),
         MissingWrites::UntilPlannedStop(stop) => Err(StandbyPromotionError::PlannedStop { node, stop }),
         MissingWrites::UntilFailure(age) if age > max_age => Err(StandbyPromotionError::TooOld { age, node, max_age }),
         MissingWrites::UntilFailure(_) => {
@@ -319,6 +344,17 @@ fn check_missing_writes(
                 .then_some(())
                 .ok_or(StandbyPromotionError::NoUsers)
         }
+    }
+}
+
+/// Explains a record without a complete copy. Only an operator can promote the copy that it replaces, which has no record.
+fn lack_of_copy(state: &State, record: &VolumeMove) -> StandbyPromotionError {
+    let mut spares = volumes(state, record).flat_map(|volume| SpareCopy::of(state, volume));
+    match spares.find(|spare| spare.protects(state).is_some()) {
+        Some(earlier) => StandbyPromotionError::BeingReplaced {
+            node: earlier.node.name.clone(),
+        },
+        None => StandbyPromotionError::NoCompleteCopy,
     }
 }
 

@@ -94,6 +94,7 @@ pub(crate) fn update(state: &State, now: Timestamp, record: VolumeMove) -> Trans
 pub(crate) fn switch(state: &State, now: Timestamp, record: &VolumeMove, phase: MovePhase) -> Transaction {
     let transaction = rebind(state, now, record, record.transfer.target);
     let mut switched = in_phase(state, now, record, phase);
+    switched.failure = None;
     if gives_up_writes(record) {
         for volume in record.keys.iter().filter_map(|key| state.volume(key)) {
             switched.replaced.extend(replaced_copies(state, volume));

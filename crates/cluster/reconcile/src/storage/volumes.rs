@@ -598,7 +598,7 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Hint)
     if !replica.is_active() {
         return None;
     }
-    let node = state.node(replica.node?)?;
+    let node = state.node(replica.node.or_else(|| replaceable_home(state, replica))?)?;
     let spec = &state.effective_spec(replica)?;
     let service = state.service(replica.service)?;
     if is_global(spec) || !is_pinned(state, service, spec, replica.slot) {
@@ -644,6 +644,15 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Hint)
     }
 }
 
+/// Returns the node that has the data of an unplaced replica, if it is down and a copy could take its place. The scheduler's explanation
+/// does not cover copies.
+fn replaceable_home(state: &State, replica: &Replica) -> Option<NodeId> {
+    let claims = state.claims_of(replica);
+    let mut homes = claims.iter().filter_map(|claim| state.volume_node(&claim.key));
+    let home = homes.find(|node| !state.is_ready(*node))?;
+    failover_hint(state, replica).map(|_| home)
+}
+
 /// The clause that explains why a standby copy has not replaced the replica's volumes, if its policy promises that.
 fn standby_promotion_obstacle(state: &State, replica: &Replica, spec: &ServiceSpec) -> Option<String> {
     if !spec.promotes_automatically() {
@@ -658,15 +667,14 @@ fn standby_promotion_obstacle(state: &State, replica: &Replica, spec: &ServiceSp
     ))
 }
 
-/// The part of a hint that continues without a node that is down, if a volume of the replica has a standby copy or a backup.
+/// The part of a hint that continues without a node that is down, if a volume of the replica has a spare copy or a backup.
 fn failover_hint(state: &State, replica: &Replica) -> Option<Hint> {
     for claim in state.claims_of(replica) {
         let Some(record) = state.volume(&claim.key) else {
             continue;
         };
-        let has_standby = SpareCopy::of(state, record)
-            .iter()
-            .any(|spare| spare.kind == CopyKind::Standby);
+        let spares = SpareCopy::of(state, record);
+        let has_standby = spares.iter().any(|spare| spare.kind == CopyKind::Standby);
         let volume = copies::argument(record);
         let remedy = if has_standby {
             Remedy::PromoteVolume { volume, force: true }
@@ -676,6 +684,9 @@ fn failover_hint(state: &State, replica: &Replica) -> Option<Hint> {
             .is_some_and(|backup| backup.succeeded_at.is_some())
         {
             Remedy::RestoreVolume { volume, force: true }
+        } else if spares.iter().any(|spare| spare.node.id != record.node) {
+            let list = copies::list_command(record);
+            return Some(hint!("if it is off, `{list}` lists the older copies on other nodes; "));
         } else {
             continue;
         };

@@ -255,7 +255,7 @@ pub struct VolumeMove {
     pub rate_limit: Option<ByteSize>,
     /// The size of the volumes, as far as it was known at the last change of phase.
     pub size: ByteSize,
-    /// Why it was aborted, or why a standby copy is not being updated or was not promoted.
+    /// Why it was aborted, or why a standby copy is not being updated or was not promoted. A manual promotion keeps it until the switch.
     pub failure: Option<String>,
     /// The interval between standby copies.
     pub interval: Option<DurationMs>,

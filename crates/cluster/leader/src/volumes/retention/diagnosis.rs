@@ -93,7 +93,28 @@ fn check_record(state: &State, successors: &Successors<'_>, record: &VolumeRecor
             is_blocking: false,
         });
     }
-    check_last_standby(state, record).or_else(|| check_duplicates(state, successors, record))
+    check_last_standby(state, record)
+        .or_else(|| check_duplicates(state, successors, record))
+        .or_else(|| check_last_old_copy(state, record))
+}
+
+/// Reports a volume whose node is down, and of which only an older copy is left.
+fn check_last_old_copy(state: &State, record: &VolumeRecord) -> Option<Finding> {
+    if Original::of(state, record) != Original::Unreachable {
+        return None;
+    }
+    let spares = SpareCopy::of(state, record);
+    let spare = spares.iter().find(|spare| spare.node.id != record.node)?;
+    Some(Finding {
+        object: object_of(record),
+        reason: format!(
+            "its node {} is down; it has no standby copy, but an older copy on node {}",
+            state.node_name(record.node),
+            spare.node.name
+        ),
+        remedy: choose_copy(record),
+        is_blocking: false,
+    })
 }
 
 /// Reports a volume whose node is down and whose standby copy is not being promoted, with what a promotion would lose.
@@ -118,6 +139,7 @@ fn check_last_standby(state: &State, record: &VolumeRecord) -> Option<Finding> {
     }
     let loss = match standby.and_then(|standby| MissingWrites::of(state, standby)) {
         Some(MissingWrites::None) => "which has every write",
+        Some(MissingWrites::AfterBoot) => "which has every write unless that node has booted since its shutdown",
         Some(MissingWrites::UntilFailure(_) | MissingWrites::UntilPlannedStop(_)) | None => {
             "and loses any later writes"
         }

@@ -200,12 +200,17 @@ impl Machine {
 
     fn save(&mut self, transfer: &Transfer, state: CopyState) {
         self.report(transfer, state);
-        self.durable.insert(transfer.id, self.reports[&transfer.id].clone());
+        let mut stored = self.reports[&transfer.id].clone();
+        stored.set_follows_source(false);
+        self.durable.insert(transfer.id, stored);
     }
 
     fn report(&mut self, transfer: &Transfer, state: CopyState) {
         let mut report = MoveReport::new(transfer.clone(), state);
-        report.taken_at = self.reports.get(&transfer.id).and_then(|old| old.taken_at);
+        if let Some(old) = self.reports.get(&transfer.id) {
+            report.taken_at = old.taken_at;
+            report.set_follows_source(old.follows_source());
+        }
         self.reports.insert(transfer.id, report);
     }
 }

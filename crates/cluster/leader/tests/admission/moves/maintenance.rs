@@ -3,7 +3,7 @@
 use gantry_leader::volumes::retention;
 use gantry_model::object::{Availability, NodeCondition, Suspension};
 use gantry_model::volume_copy::{CopyKind, Lineage, VolumeCopy};
-use gantry_model::volume_move::{MoveReport, Transfer};
+use gantry_model::volume_move::{MovePhase, MoveReport, Transfer};
 use gantry_model::{DurationMs, MoveId, Timestamp, Uid};
 use gantry_reconcile::moves::left_to_drain;
 use gantry_reconcile::usable_copies::{describe_any_data, describe_data_holding};
@@ -189,6 +189,51 @@ fn a_withheld_promotion_is_explained_and_left_to_the_operator() {
     assert!(has_event(&world, "any later writes are lost"));
 }
 
+#[test]
+fn an_announcement_that_the_target_reports_late_ends_an_automatic_promotion() {
+    let mut world = with_automatic_promotion();
+    let target = standby_node(&world);
+    let home = lose_home(&mut world);
+    world.run_until(|world| world.phase() == Some(MovePhase::Stopping));
+    for report in world.machines[target].reports.values_mut() {
+        report.set_follows_source(false);
+    }
+    run_rounds(&mut world, PROMOTION_ROUNDS);
+    assert_eq!((world.home(), world.replacements), (home, 0));
+    assert!(failure(&world).contains("stopped on purpose"), "{}", failure(&world));
+    promote(&mut world, false).expect("the replicas are fenced");
+    world.run_until(writes_elsewhere(home));
+}
+
+#[test]
+fn an_unplaced_replica_is_explained_with_the_standby_copy() {
+    let mut world = with_automatic_promotion();
+    stop_services_until_power_off(&mut world);
+    run_rounds(&mut world, PROMOTION_ROUNDS);
+    let service = world.state().services().next().expect("a service");
+    let mut active = world
+        .state()
+        .replicas_of(service.id)
+        .filter(|replica| replica.is_active());
+    assert!(active.all(|replica| replica.node.is_none()));
+    let diagnosis = explain(world.state(), Target::Service(service.id)).expect("it exists");
+    assert!(diagnosis.hint.text.contains("volume promote"), "{diagnosis:?}");
+}
+
+#[test]
+fn the_last_copy_of_a_shutdown_may_lack_the_writes_of_replicas_without_a_lease() {
+    let mut world = with_standby(1, None);
+    let home = world.home();
+    world.machines[home].stop_replicas();
+    report_stop(&mut world, Some(NodeCondition::ShutDown), Some(Timestamp(1)));
+    lose_home(&mut world);
+    let findings = format!("{:?}", retention::findings(world.state()));
+    assert!(findings.contains("unless that node has booted"), "{findings}");
+    promote(&mut world, true).expect("forced");
+    world.run_until(writes_elsewhere(home));
+    assert!(has_event(&world, "any later writes are lost"));
+}
+
 fn has_event(world: &World, text: &str) -> bool {
     world.state().events().any(|event| event.message.contains(text))
 }
@@ -235,6 +280,18 @@ fn obstacles(world: &World, node: usize) -> (String, Vec<(String, bool)>, Option
         drain.map(|volume| (volume.reason, !volume.stays)).collect(),
         describe_any_data(state, node),
     )
+}
+
+#[test]
+fn the_target_of_an_aborted_move_is_not_needed_once_it_has_cleaned_up() {
+    let mut world = World::new(1);
+    let target = (world.home() + 1) % NODES;
+    world.commit(&world.admit_move(target).expect("admitted"));
+    assert!(obstacles(&world, target).2.is_some());
+    world.commit(&world.admit_cancel().expect("admitted"));
+    run_rounds(&mut world, 10);
+    assert_eq!(world.phase(), Some(MovePhase::Aborted));
+    assert_eq!(obstacles(&world, target).2, None);
 }
 
 #[test]
@@ -316,6 +373,25 @@ fn third_node(world: &World) -> usize {
 }
 
 #[test]
+fn an_old_copy_is_offered_if_nothing_else_is_left() {
+    let mut world = with_standby(1, None);
+    let home = world.home();
+    let target = standby_node(&world);
+    let third = third_node(&world);
+    let lineage = Lineage::new(Uid(7));
+    list_copy(&mut world, home, CopyKind::Current, &lineage);
+    list_copy(&mut world, third, CopyKind::Old, &lineage);
+    lose_home(&mut world);
+    world.machines[target].reports.clear();
+    world.report_facts(target);
+    let service = world.state().services().next().expect("a service");
+    let diagnosis = explain(world.state(), Target::Service(service.id)).expect("it exists");
+    assert!(diagnosis.hint.text.contains("volume adopt"), "{diagnosis:?}");
+    let findings = format!("{:?}", retention::findings(world.state()));
+    assert!(findings.contains("but an older copy on node"), "{findings}");
+}
+
+#[test]
 fn an_old_copy_is_needed_unless_a_node_that_is_up_has_a_newer_one() {
     let mut world = with_standby(1, None);
     let home = world.home();
@@ -359,4 +435,21 @@ fn a_replaced_standby_copy_is_kept_until_its_successor_is_complete() {
     world.run_until(has_copy);
     assert_eq!(retention::expendable(world.state(), world.now).len(), 1);
     assert_eq!(obstacles(&world, target).1.len(), 0);
+}
+
+#[test]
+fn a_standby_copy_that_is_being_replaced_is_named_as_the_reason_for_no_promotion() {
+    let mut world = with_automatic_promotion();
+    let home = world.home();
+    let target = standby_node(&world);
+    let third = third_node(&world);
+    let lineage = Lineage::new(Uid(7));
+    list_copy(&mut world, home, CopyKind::Current, &lineage);
+    list_copy(&mut world, target, CopyKind::Standby, &lineage);
+    world.disconnect(home);
+    world.set_availability(target, Availability::Drain);
+    world.run_until(|world| !world.state().is_ready(world.machines[home].id));
+    run_rounds(&mut world, 10);
+    assert_eq!((standby_node(&world), has_copy(&world)), (third, false));
+    assert!(failure(&world).contains("is being replaced"), "{}", failure(&world));
 }

@@ -70,7 +70,10 @@ pub fn describe_any_data(state: &State, node: &Node) -> Option<String> {
     if let Some(copy) = node.facts.copies.values().next() {
         return Some(format!("it has the {} {}", copy.kind, copy.volume));
     }
-    let is_target = state.volume_moves().any(|record| record.transfer.target == node.id);
+    // The record of an ended move remains for an hour. What it has left on the node is in the node's facts.
+    let is_target = state
+        .volume_moves()
+        .any(|record| record.transfer.target == node.id && !record.phase.has_ended());
     (is_target || !node.facts.volume_moves.is_empty()).then(|| "a volume move or a standby copy uses it".to_string())
 }
 

@@ -13,6 +13,8 @@ use gantry_state::State;
 pub enum MissingWrites {
     /// The copy was taken after the source had stopped all containers for a shutdown.
     None,
+    /// The same, but a user has no lease. It runs again, and may write, if the source boots without reaching a server.
+    AfterBoot,
     /// Those of this span of time before the source was declared down, rounded up to whole seconds.
     UntilFailure(DurationMs),
     /// Those between the copy and a stop that may have been intended.
@@ -53,7 +55,10 @@ impl MissingWrites {
         // Both times are by the target's clock. The target may have made further copies of the idle volumes.
         let last_copy = announcement.and_then(|report| report.taken_at);
         if last_copy.is_some_and(|last_copy| taken_at >= last_copy) {
-            return Some(Self::None);
+            return Some(match are_users_leased(state, record) {
+                true => Self::None,
+                false => Self::AfterBoot,
+            });
         }
         let follows_source = state
             .move_report(record.transfer.target, record.id())
@@ -75,6 +80,13 @@ impl MissingWrites {
         };
         Some(Self::UntilPlannedStop(stop))
     }
+}
+
+/// Returns whether the users of the volumes start only on a node that has a lease.
+fn are_users_leased(state: &State, record: &VolumeMove) -> bool {
+    let volumes = record.keys.iter().filter_map(|key| state.volume(key));
+    let mut users = volumes.flat_map(|volume| state.users_of(volume));
+    users.all(|service| service.spec.is_leased())
 }
 
 /// Returns whether no user was running when the source went down, and one has exited after `taken_at`. This compares the clocks of two

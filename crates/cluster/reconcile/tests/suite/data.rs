@@ -10,8 +10,7 @@ use gantry_model::spec::{
 };
 use gantry_model::{DurationMs, Name, NodeId, Remedy, ServiceId, Timestamp};
 use gantry_reconcile::{
-    Target, check_volumes, converged, deletion_blocker, demand_of_new_slot, explain, host_path_warnings, remaining,
-    rollback_to,
+    Target, check_volumes, deletion_blocker, demand_of_new_slot, explain, host_path_warnings, remaining, rollback_to,
 };
 
 use crate::world::World;
@@ -297,35 +296,6 @@ fn pinned_replica_keeps_serving_on_drained_node_and_update_waits() {
     world.edit_node(home, |node| node.availability = Availability::Active);
     world.rounds(10);
     assert!(matches!(world.endpoints(id)[..], [only] if only.revision == 2 && only.node == Some(home)));
-}
-
-#[test]
-fn update_of_an_exclusive_replica_waits_until_its_node_can_take_the_successor() {
-    for availability in [Availability::Drain, Availability::Pause] {
-        let (mut world, _) = World::with_nodes(2);
-        let mut spec = mounting(1, &["data"]);
-        spec.stateful = Some(Stateful {
-            start: StartOrder::Parallel,
-            exclusive: true,
-        });
-        let id = world.apply_spec("db", spec.clone());
-        world.rounds(6);
-        let first = world.endpoints(id)[0].id;
-        let home = homes(&world, id)[&Slot::Index(1)];
-        world.edit_node(home, |node| {
-            node.availability = availability;
-            node.keeps_volumes = true;
-        });
-        spec.restart_generation = 1;
-        world.apply_spec("db", spec);
-        world.rounds(10);
-        assert!(matches!(world.endpoints(id)[..], [only] if only.id == first));
-        let message = converged(&world.state, id).message;
-        assert!(message.contains("which accepts no new replicas"), "{message}");
-        world.edit_node(home, |node| node.availability = Availability::Active);
-        world.rounds(10);
-        assert!(matches!(world.endpoints(id)[..], [only] if only.revision == 2 && only.node == Some(home)));
-    }
 }
 
 #[test]

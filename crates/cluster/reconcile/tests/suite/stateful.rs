@@ -2,11 +2,12 @@
 
 use gantry_model::object::{Availability, NodeCondition, NodeStatus, Slot};
 use gantry_model::phase::{Desired, Phase};
-use gantry_model::spec::{Mode, ServiceSpec, StartOrder, Stateful, UpdateConfig};
+use gantry_model::spec::{Mode, ServiceSpec, StartOrder, Stateful, UpdateConfig, VolumeRule};
 use gantry_model::{DurationMs, NodeId, ServiceId};
 use gantry_reconcile::{Target, converged, explain};
 use gantry_state::Transaction;
 
+use crate::data::with_data;
 use crate::world::World;
 use crate::world::users::{plain, replicated};
 
@@ -393,4 +394,33 @@ fn pending_successor_does_not_overlap_after_service_becomes_exclusive() {
     world.remove_node(node);
     world.rounds(20);
     assert_eq!(world.endpoints(id).len(), 1, "{:#?}", world.describe());
+}
+
+#[test]
+fn update_of_an_exclusive_replica_waits_until_its_node_can_take_the_successor() {
+    for availability in [Availability::Drain, Availability::Pause] {
+        let (mut world, _) = World::with_nodes(2);
+        let mut spec = with_data(1, VolumeRule::Stay);
+        spec.stateful = Some(Stateful {
+            start: StartOrder::Parallel,
+            exclusive: true,
+        });
+        let id = world.apply_spec("db", spec.clone());
+        world.rounds(6);
+        let first = world.endpoints(id)[0].id;
+        let home = world.endpoints(id)[0].node.expect("it is placed");
+        world.edit_node(home, |node| {
+            node.availability = availability;
+            node.keeps_volumes = true;
+        });
+        spec.restart_generation = 1;
+        world.apply_spec("db", spec);
+        world.rounds(10);
+        assert!(matches!(world.endpoints(id)[..], [only] if only.id == first));
+        let message = converged(&world.state, id).message;
+        assert!(message.contains("which accepts no new replicas"), "{message}");
+        world.edit_node(home, |node| node.availability = Availability::Active);
+        world.rounds(10);
+        assert!(matches!(world.endpoints(id)[..], [only] if only.revision == 2 && only.node == Some(home)));
+    }
 }

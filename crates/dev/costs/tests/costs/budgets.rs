@@ -2,19 +2,20 @@
 
 use std::fmt;
 
-use crate::meter::{Cost, Meter, QUANTITIES};
+use crate::meter::{Cost, Meter, QUANTITIES, Quantity};
 
 /// The text above the table in `budgets.md`.
 pub const INTRODUCTION: &str = "\
 # Budgets
 
 The work of fixed workloads in a debug build, as counted by [this test](tests/costs/main.rs). `tests/run costs` fails if a count has risen by
-10 %. It also fails if a count has fallen by as much, so that a gain is kept. `UPDATE_EXPECT=1 tests/run costs` rewrites this file.
+3 %. It also fails if a count has fallen by as much, so that a gain is kept. `UPDATE_EXPECT=1 tests/run costs` rewrites this file.
 
-An empty cell is zero. Messages are the assignment deltas that the leader sends to agents, and message items are their contents.
+An empty cell is zero. Instructions are those of x86-64 outside the C library, as Callgrind counts them.
+Messages are the assignment deltas that the leader sends to agents, and message items are their contents.
 ";
 
-const TOLERANCE_PERCENT: u64 = 10;
+const TOLERANCE_PERCENT: u64 = 3;
 
 /// Operations and their costs.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -85,16 +86,24 @@ impl fmt::Display for Table {
         let mut line = |title: &str, cells: [String; QUANTITIES.len()]| {
             write!(formatter, "| {title:width$} |")?;
             for (cell, heading) in cells.iter().zip(QUANTITIES) {
-                write!(formatter, " {cell:>0$} |", heading.len())?;
+                write!(formatter, " {cell:>0$} |", column_width(heading))?;
             }
             writeln!(formatter)
         };
         line("Operation", QUANTITIES.map(String::from))?;
-        let rules = QUANTITIES.map(|heading| "-".repeat(heading.len() - 1) + ":");
+        let rules = QUANTITIES.map(|heading| "-".repeat(column_width(heading) - 1) + ":");
         line(&"-".repeat(width), rules)?;
         self.0
             .iter()
             .try_for_each(|(operation, cost)| line(operation, cost.0.map(grouped)))
+    }
+}
+
+/// Every count fits below its heading, apart from billions of instructions.
+fn column_width(heading: &str) -> usize {
+    match heading == QUANTITIES[Quantity::Instructions as usize] {
+        true => "9,999,999,999".len(),
+        false => heading.len(),
     }
 }
 
@@ -114,18 +123,18 @@ fn allocating(count: u64) -> Table {
 }
 
 #[test]
-fn costs_deviate_from_ten_percent_on() {
+fn costs_deviate_from_three_percent_on() {
     let budgets = Table::parse(&format!("{INTRODUCTION}\n{}", allocating(1000)));
     assert_eq!(budgets, allocating(1000));
     let first = |count| allocating(count).deviations(&budgets).into_iter().next();
-    assert_eq!([901, 1000, 1099].map(first), [None, None, None]);
+    assert_eq!([971, 1000, 1029].map(first), [None, None, None]);
     assert_eq!(
-        first(1100).as_deref(),
-        Some("too expensive: boxes: 1100 allocations instead of 1000")
+        first(1030).as_deref(),
+        Some("too expensive: boxes: 1030 allocations instead of 1000")
     );
     assert_eq!(
-        first(900).as_deref(),
-        Some("stale budget: boxes: 900 allocations instead of 1000")
+        first(970).as_deref(),
+        Some("stale budget: boxes: 970 allocations instead of 1000")
     );
     assert_eq!(allocating(1).deviations(&allocating(0)).len(), 2);
     assert_eq!(budgets.deviations(&Table::default()), ["no budget: boxes"]);

@@ -17,7 +17,7 @@ use gantry_proto::internal::Status;
 use gantry_state::{Object, Op, Outcome, State, Transaction};
 use serde_json::json;
 
-use crate::meter::{Cost, Meter, Quantity};
+use crate::meter::{Cost, Detail, Meter, Quantity};
 
 pub const IMAGE: &str = "docker.io/library/app:v1";
 const TERM: u64 = 1;
@@ -63,10 +63,10 @@ impl Cluster {
     }
 
     /// Runs a workload, and returns the cost of its steps.
-    pub fn measure(&mut self, workload: impl FnOnce(&mut Self)) -> Meter {
-        self.meter = Meter::default();
+    pub fn measure(&mut self, detail: Detail, workload: impl FnOnce(&mut Self)) -> Meter {
+        self.meter = Meter::start(detail);
         workload(self);
-        std::mem::take(&mut self.meter)
+        std::mem::take(&mut self.meter).finish()
     }
 
     /// Counts the replicas that receive traffic.

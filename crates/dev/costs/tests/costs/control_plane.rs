@@ -5,7 +5,7 @@ use gantry_model::assignment::Assignment;
 use crate::budgets::Table;
 use crate::cluster::Cluster;
 use crate::manifests::project;
-use crate::meter::Cost;
+use crate::meter::{Cost, Detail};
 
 const NODES: u8 = 50;
 const PROJECTS: usize = 20;
@@ -24,18 +24,21 @@ const SETTLE_S: u64 = 30;
 /// Returns the assignments of a node of the full cluster.
 pub fn measure(table: &mut Table) -> Vec<Assignment> {
     let mut cluster = Cluster::new();
-    let joined = cluster.measure(|cluster| cluster.join(NODES));
+    let joined = cluster.measure(Detail::Total, |cluster| cluster.join(NODES));
     table.add("Join 50 nodes", joined.total());
 
-    table.add_steps("Deploy 2,000 replicas", &cluster.measure(deploy));
+    table.add_steps("Deploy 2,000 replicas", &cluster.measure(Detail::Steps, deploy));
     assert_eq!(cluster.endpoints(), REPLICAS);
     let assignments = cluster.assignments();
     let deployed = cluster.follower.clone();
 
-    table.add("Rest for a minute", cluster.measure(|cluster| cluster.wait(60)).total());
+    table.add(
+        "Rest for a minute",
+        cluster.measure(Detail::Total, |cluster| cluster.wait(60)).total(),
+    );
 
     let mut retained = [Cost::default(); 2];
-    let failover = cluster.measure(|cluster| retained = cluster.fail_over());
+    let failover = cluster.measure(Detail::Total, |cluster| retained = cluster.fail_over());
     table.add("Take over as leader", failover.total());
 
     for (operation, replicas, version) in [
@@ -43,7 +46,7 @@ pub fn measure(table: &mut Table) -> Vec<Assignment> {
         ("Scale it to 10", 10, 1),
         ("Update those, one at a time", 10, 2),
     ] {
-        let meter = cluster.measure(|cluster| {
+        let meter = cluster.measure(Detail::Total, |cluster| {
             cluster.apply(&project("small", &[replicas], version));
             cluster.wait(SETTLE_S);
         });
@@ -53,7 +56,7 @@ pub fn measure(table: &mut Table) -> Vec<Assignment> {
         table.add(operation, meter.total());
     }
 
-    let loss = cluster.measure(|cluster| {
+    let loss = cluster.measure(Detail::Total, |cluster| {
         cluster.disconnect(5);
         cluster.wait(SETTLE_S);
     });

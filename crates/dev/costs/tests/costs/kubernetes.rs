@@ -12,18 +12,19 @@ use serde_json::{Value, json};
 
 use crate::budgets::Table;
 use crate::cluster::{Cluster, IMAGE, checked};
-use crate::meter::{Cost, Meter};
+use crate::meter::{Cost, Detail, Meter};
 
-const OBJECTS: usize = 100;
+const CONFIG_MAPS: usize = 20;
+const PODS: usize = 100;
 
 pub fn measure(table: &mut Table) {
     let mut cluster = Cluster::new();
     cluster.join(2);
     table.add_steps(
-        "Create 100 ConfigMaps",
-        &create_many(&mut cluster, "ConfigMap", OBJECTS, config_map),
+        "Create 20 ConfigMaps",
+        &create_many(&mut cluster, "ConfigMap", CONFIG_MAPS, config_map, Detail::Steps),
     );
-    let deployments = create_many(&mut cluster, "Deployment", 9, deployment);
+    let deployments = create_many(&mut cluster, "Deployment", 9, deployment, Detail::Total);
     table.add("Create 9 Deployments of 10 pods", deployments.total());
 
     let pods = ResourceType::named(KubeKind::Pod);
@@ -35,12 +36,12 @@ pub fn measure(table: &mut Table) {
         found.count()
     };
     let (count, cost) = Cost::of(render);
-    assert_eq!(count, OBJECTS);
+    assert_eq!(count, PODS);
     table.add("Render 100 pods", cost);
 }
 
 /// Creates `count` objects, after one that initializes the static tables of the kind and is not counted.
-fn create_many(cluster: &mut Cluster, kind: &str, count: usize, object: fn(&str) -> Value) -> Meter {
+fn create_many(cluster: &mut Cluster, kind: &str, count: usize, object: fn(&str) -> Value, detail: Detail) -> Meter {
     let resource = ResourceType::named(KubeKind::from_name(kind));
     let schemas = Schemas::of(resource);
     let create_one = |cluster: &mut Cluster, number: usize| {
@@ -48,7 +49,9 @@ fn create_many(cluster: &mut Cluster, kind: &str, count: usize, object: fn(&str)
         cluster.settle();
     };
     create_one(cluster, 0);
-    cluster.measure(|cluster| (1..=count).for_each(|number| create_one(cluster, number)))
+    cluster.measure(detail, |cluster| {
+        (1..=count).for_each(|number| create_one(cluster, number))
+    })
 }
 
 fn create(cluster: &mut Cluster, resource: &ResourceType, schemas: &Schemas, body: &str) {

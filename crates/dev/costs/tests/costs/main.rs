@@ -1,11 +1,12 @@
-//! Counts the work of core operations, and fails if a count is 10 % away from its budget in `budgets.md`.
+//! Counts the work of core operations, and fails if a count is 3 % away from its budget in `budgets.md`.
 //!
 //! The workloads run the production code in one thread, with a seeded clock and seeded IDs, so every run has the same counts. After a
 //! deliberate change, `UPDATE_EXPECT=1 tests/run costs` records new budgets.
 //!
-//! Out of scope: time, work that allocates nothing, and the asynchronous code around these operations. `tests/bench` measures those.
+//! Out of scope: time, the effect of optimization, and the asynchronous code around these operations. `tests/bench` measures those.
 
 mod budgets;
+mod callgrind;
 mod cluster;
 mod control_plane;
 mod kubernetes;
@@ -20,11 +21,14 @@ use budgets::Table;
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "the budgets include the checks of debug builds")]
 fn costs_of_core_operations_match_their_budgets() {
-    let mut measured = Table::default();
-    manifests::measure(&mut measured);
-    let assignments = control_plane::measure(&mut measured);
-    kubernetes::measure(&mut measured);
-    node::measure(&mut measured, &assignments);
+    if std::env::consts::ARCH != "x86_64" {
+        eprintln!("SKIP: requires x86_64, found {}", std::env::consts::ARCH);
+        return;
+    }
+    let test = "costs_of_core_operations_match_their_budgets";
+    let Some(measured) = callgrind::with_instructions(test, run_workloads) else {
+        return;
+    };
     println!("{measured}");
 
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo runs the tests");
@@ -39,4 +43,13 @@ fn costs_of_core_operations_match_their_budgets() {
         "{}\n\nIf that is intended, run `UPDATE_EXPECT=1 tests/run costs`, and explain any increase in the commit message.",
         deviations.join("\n")
     );
+}
+
+fn run_workloads() -> Table {
+    let mut measured = Table::default();
+    manifests::measure(&mut measured);
+    let assignments = control_plane::measure(&mut measured);
+    kubernetes::measure(&mut measured);
+    node::measure(&mut measured, &assignments);
+    measured
 }

@@ -1,11 +1,15 @@
-//! Counts the allocations of this thread, and other work that a workload reports.
+//! Counts the instructions and the allocations of this thread, and other work that a workload reports.
 
 use std::iter::Sum;
 use std::ops::{Index, IndexMut};
 
+use crate::callgrind;
+
 /// Something that is counted.
 #[derive(Debug, Clone, Copy)]
 pub enum Quantity {
+    /// Instructions outside the C library.
+    Instructions,
     /// Calls of the allocator, including reallocations.
     Allocations,
     AllocatedBytes,
@@ -21,7 +25,8 @@ pub enum Quantity {
 }
 
 /// The name of each [`Quantity`].
-pub const QUANTITIES: [&str; 7] = [
+pub const QUANTITIES: [&str; 8] = [
+    "Instructions",
     "Allocations",
     "Allocated bytes",
     "Log entries",
@@ -36,10 +41,19 @@ pub const QUANTITIES: [&str; 7] = [
 pub struct Cost(pub [u64; QUANTITIES.len()]);
 
 impl Cost {
-    /// Runs `work` and counts its allocations.
+    /// Runs `work`, and counts its instructions and allocations.
     pub fn of<T>(work: impl FnOnce() -> T) -> (T, Self) {
+        callgrind::take();
+        let (result, mut cost) = Self::of_allocations(work);
+        cost[Quantity::Instructions] = callgrind::take();
+        (result, cost)
+    }
+
+    /// Runs `work`, and leaves its instructions to the next [`callgrind::take`].
+    fn of_allocations<T>(work: impl FnOnce() -> T) -> (T, Self) {
+        let mut work = Some(work);
         let mut result = None;
-        let counted = allocation_counter::measure(|| result = Some(work()));
+        let counted = allocation_counter::measure(|| callgrind::count(&mut || result = work.take().map(|work| work())));
         let mut cost = Self::default();
         cost[Quantity::Allocations] = counted.count_total;
         cost[Quantity::AllocatedBytes] = counted.bytes_total;
@@ -80,12 +94,42 @@ impl Sum for Cost {
 #[derive(Debug, Default)]
 pub struct Meter {
     pub steps: Vec<(&'static str, Cost)>,
+    detail: Detail,
+}
+
+/// Whose instructions a [`Meter`] reports.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub enum Detail {
+    /// Only their sum is correct, which is much faster to count.
+    #[default]
+    Total,
+    /// Those of each step.
+    Steps,
 }
 
 impl Meter {
-    /// Runs `work` and charges its allocations to `step`.
+    /// Starts to measure, and discards the instructions that no meter has taken.
+    pub fn start(detail: Detail) -> Self {
+        callgrind::take();
+        Self {
+            steps: Vec::new(),
+            detail,
+        }
+    }
+
+    /// Charges the instructions that are not charged yet to the last step.
+    pub fn finish(mut self) -> Self {
+        let (_, last) = self.steps.last_mut().expect("a step has run");
+        last[Quantity::Instructions] += callgrind::take();
+        self
+    }
+
+    /// Runs `work` and charges its cost to `step`.
     pub fn count<T>(&mut self, step: &'static str, work: impl FnOnce() -> T) -> T {
-        let (result, cost) = Cost::of(work);
+        let (result, mut cost) = Cost::of_allocations(work);
+        if self.detail == Detail::Steps {
+            cost[Quantity::Instructions] = callgrind::take();
+        }
         let total = self.step(step);
         *total = [*total, cost].into_iter().sum();
         result

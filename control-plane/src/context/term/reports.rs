@@ -161,6 +161,13 @@ impl Reporter {
     }
 }
 
+/// Returns whether `second` was sent after `first`, and took as long to arrive.
+fn is_retry_of(first: Clocks, second: Clocks) -> bool {
+    let between_sends = second.now.since(first.now);
+    let between_arrivals = second.monotonic - first.monotonic;
+    second.now > first.now && between_sends.0.abs_diff(between_arrivals.0) <= TRANSIT_JITTER_MAX.0
+}
+
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
@@ -195,11 +202,4 @@ mod tests {
         queue.mark_written(0);
         assert!(queue.flush(&turn).now_or_never().is_some());
     }
-}
-
-/// Returns whether `second` was sent after `first`, and took as long to arrive.
-fn is_retry_of(first: Clocks, second: Clocks) -> bool {
-    let between_sends = second.now.since(first.now);
-    let between_arrivals = second.monotonic - first.monotonic;
-    second.now > first.now && between_sends.0.abs_diff(between_arrivals.0) <= TRANSIT_JITTER_MAX.0
 }

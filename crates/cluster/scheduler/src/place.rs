@@ -470,13 +470,15 @@ fn rule(ctx: &SchedulingContext<'_>, capacity: Capacity) -> ScoringRule {
     }
 }
 
-/// Highest priority first, then largest, so that small replicas fill the gaps. Equal sizes are grouped by application,
-/// because a node receives all services on the networks it joins.
+/// Highest priority first. Then those whose data is on one node, so that no other takes the room that a predecessor has just freed there.
+/// Then largest, so that small replicas fill the gaps. Equal sizes are grouped by application, because a node receives all services on the
+/// networks it joins.
 fn sort_key(request: &Request) -> impl Ord + use<> {
     let (cpu, memory) = request.spec.reserved();
     let size = cpu.0.max(memory.0 >> 22);
+    let is_pinned = request.volumes.nodes.as_ref().is_some_and(|nodes| nodes.len() == 1);
     (
-        std::cmp::Reverse((request.spec.placement.priority, size)),
+        std::cmp::Reverse((request.spec.placement.priority, is_pinned, size)),
         request.namespace.clone(),
         request.service,
         request.revision,

@@ -386,6 +386,18 @@ fn pinned_slot_stays_with_its_volumes() {
 }
 
 #[test]
+fn a_pinned_replica_gets_the_room_on_its_node_before_a_larger_one() {
+    let mut larger = spec();
+    larger.template.containers[0].resources.cpu_reservation = MilliCpu::cores(4);
+    let mut smaller = spec();
+    smaller.template.containers[0].resources.cpu_reservation = MilliCpu::cores(1);
+    let mut pinned = request(2, 2, &smaller);
+    pinned.volumes.nodes = Some(vec![NodeId(1)]);
+    let decisions = cache_of(vec![node(1)]).place(&[request(1, 1, &larger), pinned], NOW);
+    assert!(decisions[0].result.is_err() && decisions[1].result.is_ok());
+}
+
+#[test]
 fn the_hint_for_a_pinned_replica_leads_to_the_fault_of_its_node() {
     let conditions = [
         NodeCondition::NetworkUnavailable,

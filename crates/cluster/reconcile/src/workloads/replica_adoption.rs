@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use gantry_model::event::EventKind;
 use gantry_model::limits::truncate;
-use gantry_model::object::{Replica, RevisionRecord, Service, ServiceNetwork, SingleReplica, Slot};
+use gantry_model::object::{Node, Replica, RevisionRecord, Service, ServiceNetwork, SingleReplica, Slot};
 use gantry_model::phase::Phase;
 use gantry_model::resource::RecordMeta;
 use gantry_model::spec::{
@@ -259,6 +259,14 @@ fn adoptable_replicas<'a>(state: &'a State, source: &Service) -> impl Iterator<I
     orphans
         .filter(|replica| replica.is_active())
         .chain(single_replica(state, source))
+        .filter(|replica| !is_about_to_be_lost(state, replica))
+}
+
+/// Whether the replica's node was removed or declared out of service. The plan of its own service then ends it, perhaps in the same pass.
+fn is_about_to_be_lost(state: &State, replica: &Replica) -> bool {
+    replica
+        .node
+        .is_some_and(|id| state.node(id).is_none_or(Node::is_out_of_service))
 }
 
 /// Returns the replica of a service that stands for one, unless it is being replaced.

@@ -2,7 +2,9 @@
 
 use std::io;
 use std::net::IpAddr;
+use std::ops::Range;
 
+use gantry_env::{Env, System};
 use gantry_model::spec::Protocol;
 use rtnetlink::packet_core::{
     NLA_TYPE_MASK, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkDeserializable, NetlinkHeader, NetlinkMessage,
@@ -14,11 +16,25 @@ use rtnetlink::sys::{Socket, SocketAddr};
 pub(crate) const HEADER_LENGTH: usize = 16;
 /// The kernel splits a dump into datagrams of at most this size.
 const DUMP_BYTES_MAX: usize = 32_768;
+/// Port IDs that the kernel never assigns. It uses the process ID, which is at most 2²², or else a negative number.
+const UNASSIGNED_PORTS: Range<u32> = 1 << 23..1 << 31;
 
 /// Opens a socket to the kernel in the calling thread's network namespace.
 pub(crate) fn open(protocol: isize) -> io::Result<Socket> {
     let mut socket = Socket::new(protocol)?;
     socket.bind_auto()?;
+    socket.connect(&SocketAddr::new(0, 0))?;
+    Ok(socket)
+}
+
+/// Like [`open`], for a socket that is to own a netfilter queue or table.
+///
+/// When a socket is closed, the kernel first frees its port ID, and then removes whatever belongs to that ID. A new socket that was assigned
+/// the ID in between loses its queue and its tables without an error, so this one has a random ID instead.
+pub(crate) fn open_owner(protocol: isize) -> io::Result<Socket> {
+    let port = UNASSIGNED_PORTS.start + System.random_below(UNASSIGNED_PORTS.len() as u64) as u32;
+    let mut socket = Socket::new(protocol)?;
+    socket.bind(&SocketAddr::new(port, 0))?;
     socket.connect(&SocketAddr::new(0, 0))?;
     Ok(socket)
 }

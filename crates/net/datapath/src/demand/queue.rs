@@ -79,9 +79,9 @@ pub(super) enum Verdict {
 impl Queue {
     /// Binds a queue, and creates the tables that fill it.
     pub(super) fn open(table: &str) -> io::Result<Self> {
-        let socket = netlink::open(NETLINK_NETFILTER)?;
+        let socket = netlink::open_owner(NETLINK_NETFILTER)?;
         socket.set_non_blocking(true)?;
-        let owner = netlink::open(NETLINK_NETFILTER)?;
+        let owner = netlink::open_owner(NETLINK_NETFILTER)?;
         owner.set_non_blocking(true)?;
         socket.set_no_enobufs(true)?;
         // In a user namespace, the default size has to do.

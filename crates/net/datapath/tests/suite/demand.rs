@@ -276,9 +276,27 @@ fn refused_clients_wake_nothing() {
         lab.outside.run(|| connect(at_vip(1))),
         lab.outside.run(move || connect(published)),
     ] {
-        assert_eq!(response(&stream), Err(ErrorKind::ConnectionRefused));
+        let result = response(&stream);
+        assert_eq!(
+            result,
+            Err(ErrorKind::ConnectionRefused),
+            "{stream:?}, {:?}",
+            take(node)
+        );
     }
     assert_eq!(take(node), Flow::default());
+}
+
+/// The kernel assigns the process ID to one socket after another, and closing one can remove the queue of the next.
+#[test]
+fn the_queue_has_a_port_id_that_no_closed_socket_had() {
+    let mut lab = Lab::start(1);
+    lab.publish(&sleeper(1, true, &[]));
+    let queues = lab.nodes[0].machine.command("cat /proc/net/netfilter/nfnetlink_queue");
+    let port = queues.split_whitespace().nth(1).expect("a queue is bound");
+    let port: u32 = port.parse().expect("the second column is the port ID");
+    let is_assigned_by_kernel = port <= 1 << 22 || port.cast_signed() < 0;
+    assert!(!is_assigned_by_kernel, "{queues}");
 }
 
 #[test]

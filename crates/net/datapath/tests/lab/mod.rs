@@ -7,6 +7,7 @@
 #![expect(dead_code, reason = "each test binary uses only part of the lab")]
 
 pub mod anchor;
+mod wait;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -20,12 +21,12 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use gantry_datapath::{Config, NodeDatapath, Report};
+use gantry_datapath::{Config, NetworkError, NodeDatapath, Report};
 use gantry_env::{Env, System};
 use gantry_model::assignment::{Endpoint, FrontendAssignment, NodeAssignment};
 use gantry_model::object::ServiceNetwork;
 use gantry_model::spec::{PortMode, PortSpec, Protocol};
-use gantry_model::{DurationMs, Name, NodeId, ReplicaId, ServiceId, TunnelKey};
+use gantry_model::{Name, NodeId, ReplicaId, ServiceId, TunnelKey};
 use gantry_netplan::{LocalReplica, NodeNetwork, Peer, Plan};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
@@ -34,14 +35,14 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
+pub use wait::{eventually, repeat_after_timeouts};
+
 /// Longer than any response takes here, but short enough to detect a lost packet (a retransmission takes a second).
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_millis(900);
 /// A rejection must arrive well before the client would retransmit.
 pub const REJECT_TIMEOUT: Duration = Duration::from_millis(900);
 /// An exchange of a few hundred packets that takes longer than this has hung.
 pub const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for asynchronous kernel work.
-const SETTLE_TIMEOUT: DurationMs = DurationMs(60_000);
 
 /// The default network of replicas.
 pub const NETWORK: &str = "shop_default";
@@ -427,11 +428,15 @@ impl Node {
         self.network.plan()
     }
 
+    /// Applies the plan. As in the agent, that is repeated if `nft` times out on a busy machine.
     pub fn apply(&self) -> Report {
-        let datapath = Arc::clone(&self.datapath);
-        let plan = self.plan();
-        let report = self.machine.run(move || async move { datapath.apply(&plan).await });
-        report.expect("the plan is applied")
+        let apply = || {
+            let datapath = Arc::clone(&self.datapath);
+            let plan = self.plan();
+            self.machine.run(move || async move { datapath.apply(&plan).await })
+        };
+        let is_timeout = |error: &NetworkError| matches!(error, NetworkError::ProgramTimeout { .. });
+        repeat_after_timeouts(apply, is_timeout).expect("the plan is applied")
     }
 
     /// Attaches a replica to network `shop_default` in namespace `shop` and starts its servers.
@@ -772,16 +777,6 @@ pub fn assert_black_hole_is_detected(lab: &mut Lab, overhead: std::ops::RangeInc
     eventually("an external client gets a response", || {
         lab.outside.run(move || send(published)).is_ok()
     });
-}
-
-/// Waits until the condition holds.
-pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = System.monotonic().0 + SETTLE_TIMEOUT.0;
-    while !condition() {
-        assert!(System.monotonic().0 < deadline, "timed out waiting for: {what}");
-        // Yield the CPU to the work being waited for.
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }
 
 /// Returns the duration of the work and its result.

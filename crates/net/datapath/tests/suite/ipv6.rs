@@ -1,5 +1,6 @@
 //! Tests that dual-stack replicas and services are reachable over IPv6 as over IPv4. Needs root.
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
@@ -27,6 +28,11 @@ fn at(address: Ipv4Addr) -> SocketAddr {
     SocketAddr::from((mapped_ipv6(address), 80))
 }
 
+/// Waits for a response or a refusal. These tests check where packets go, which a busy machine does not change.
+fn response<T>(request: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    lab::repeat_after_timeouts(request, |error| error.kind() == io::ErrorKind::TimedOut)
+}
+
 #[test]
 fn replicas_and_vips_are_reachable_from_every_node() {
     let mut lab = Lab::start(2);
@@ -36,17 +42,17 @@ fn replicas_and_vips_are_reachable_from_every_node() {
     lab.publish(&web(&[&two]));
     for client in [&first, &two] {
         for to in [at(two.address), at(vip(1))] {
-            let answer = client.run(move || request_tcp(to)).expect("TCP responds");
+            let answer = response(|| client.run(move || request_tcp(to))).expect("TCP responds");
             assert_eq!(answer.0, two.name);
             // A replica that reaches itself through a VIP sees the gateway as the client.
             if client.id != two.id {
                 assert_eq!(answer.1, IpAddr::V6(mapped_ipv6(client.address)));
             }
-            client.run(move || request_udp(to)).expect("UDP responds");
+            response(|| client.run(move || request_udp(to))).expect("UDP responds");
         }
     }
     let to = at(vip(1));
-    let own = lab.nodes[0].machine.run(move || request_tcp(to));
+    let own = response(|| lab.nodes[0].machine.run(move || request_tcp(to)));
     assert_eq!(own.expect("the node gets a response").0, two.name);
 }
 
@@ -59,9 +65,9 @@ fn published_ports_and_egress_work_over_ipv6() {
     lab.publish(&web(&[&two]));
     for node in &lab.nodes {
         let to = SocketAddr::from((underlay_ipv6(node.address), PUBLISHED));
-        let answer = lab.outside.run(move || request_tcp(to)).expect("TCP responds");
+        let answer = response(|| lab.outside.run(move || request_tcp(to))).expect("TCP responds");
         assert_eq!(answer.0, two.name);
-        lab.outside.run(move || request_udp(to)).expect("UDP responds");
+        response(|| lab.outside.run(move || request_udp(to))).expect("UDP responds");
     }
     let listen = SocketAddr::from((underlay_ipv6(OUTSIDE), 9000));
     let listener = lab.outside.run(move || tokio::net::TcpListener::bind(listen));
@@ -135,7 +141,7 @@ fn explicit_ipv6_host_ip_and_vip_are_honored() {
     lab.publish(&web);
     for (node, is_bound) in lab.nodes.iter().zip([true, false]) {
         let to = SocketAddr::from((underlay_ipv6(node.address), PUBLISHED));
-        let answer = lab.outside.run(move || request_tcp(to));
+        let answer = response(|| lab.outside.run(move || request_tcp(to)));
         assert_eq!(answer.is_ok(), is_bound, "{to}: {answer:?}");
         let ipv4 = SocketAddr::from((node.address, PUBLISHED));
         lab.outside
@@ -143,9 +149,7 @@ fn explicit_ipv6_host_ip_and_vip_are_honored() {
             .expect_err("the port is bound to IPv6 only");
     }
     let to = SocketAddr::from((chosen, 80));
-    let answer = first
-        .run(move || request_tcp(to))
-        .expect("the service responds at its VIP");
+    let answer = response(|| first.run(move || request_tcp(to))).expect("the service responds at its VIP");
     assert_eq!(answer.0, two.name);
 }
 
@@ -163,7 +167,7 @@ fn network_isolation_applies_to_ipv6() {
         assert!(refused.is_err(), "{to} is reachable from outside {NETWORK}");
     }
     let itself = at(outsider.address);
-    let answer = outsider.run(move || request_tcp(itself));
+    let answer = response(|| outsider.run(move || request_tcp(itself)));
     assert_eq!(answer.expect("the replica has IPv6").0, outsider.name);
 }
 
@@ -189,7 +193,9 @@ fn accept_rules_are_added_to_a_default_drop_ip6tables_firewall() {
     );
     let to = at(two.address);
     assert_eq!(
-        first.run(move || request_tcp(to)).expect("the replica responds").0,
+        response(|| first.run(move || request_tcp(to)))
+            .expect("the replica responds")
+            .0,
         two.name
     );
     node.teardown();

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use gantry_datapath::{Broker, DnsServer, Upstreams};
+use gantry_env::{Env, System};
 use gantry_model::ReplicaId;
 use gantry_model::assignment::{Endpoint, FrontendAssignment};
 use gantry_model::object::Slot;
@@ -28,8 +29,11 @@ use tokio::time::timeout;
 
 /// Enough queries to detect a server that only serves the flood.
 const QUERIES_DURING_FLOOD: u32 = 50;
-/// Attempts per query during the flood.
-const ATTEMPTS: u32 = 4;
+/// How soon a query is repeated during the flood.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The queries of one client that may reach the server, per second and at once.
+const QUERY_RATE_MAX: u64 = 5_000;
+const QUERY_BURST_MAX: u64 = 1_000;
 
 /// The address that the upstream resolver returns for every query.
 const UPSTREAM_ANSWER: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
@@ -259,50 +263,73 @@ fn dual_stack_services_have_a_and_aaaa_records() {
     );
 }
 
+/// Sends a query until `stop` is set.
+async fn flood(query: Vec<u8>, stop: Arc<AtomicBool>) {
+    let socket = std::net::UdpSocket::bind("0.0.0.0:0").expect("bind a socket");
+    socket.connect(gateway()).expect("connect to the server");
+    while !stop.load(Ordering::Relaxed) {
+        // The flooder's own send buffer may be full.
+        let _ = socket.send(&query);
+    }
+}
+
+/// Repeats a query, as resolvers do, until it has had `count` responses. Returns how often it was sent.
+async fn query_until_answered(query: Vec<u8>, count: u32) -> u64 {
+    let socket = UdpSocket::bind("0.0.0.0:0").await.expect("bind a socket");
+    let mut sent = 0;
+    let mut answered = 0;
+    while answered < count {
+        socket.send_to(&query, gateway()).await.expect("send the query");
+        sent += 1;
+        answered += u32::from(timeout(RETRY_INTERVAL, socket.recv(&mut [0; 512])).await.is_ok());
+    }
+    sent
+}
+
+/// Returns the number of datagrams that have passed a node's rules, including those for which a socket had no room.
+fn datagrams_admitted(node: &lab::Node) -> u64 {
+    let statistics = node.machine.command("cat /proc/net/snmp");
+    let mut lines = statistics.lines().filter(|line| line.starts_with("Udp:"));
+    let names = lines.next().expect("a line of names").split(' ');
+    let values = lines.next().expect("a line of values").split(' ');
+    names
+        .zip(values)
+        .filter(|(name, _)| ["InDatagrams", "InErrors"].contains(name))
+        .map(|(_, value)| value.parse::<u64>().expect("a count"))
+        .sum()
+}
+
+/// On a busy machine, the unoptimized server cannot keep up with the rate that one client is allowed. So the other client may repeat
+/// its queries, and the limit is checked separately.
 #[test]
 fn flooding_replica_does_not_starve_others() {
     let mut dns = DnsLab::start();
-    let node = &mut dns.lab.nodes[0];
-    let flooding = node.replica(11);
-    let client = node.replica(12);
+    let flooding = dns.lab.nodes[0].replica(11);
+    let client = dns.lab.nodes[0].replica(12);
     dns.publish(&service(1, "web", &[&client]));
+    let node = &dns.lab.nodes[0];
     let query = build_query("web.", RecordType::A).to_vec().expect("encode the query");
     let stop = Arc::new(AtomicBool::new(false));
-    let is_stopped = Arc::clone(&stop);
-    let flood = query.clone();
-    std::thread::scope(|scope| {
-        let sent = scope.spawn(|| {
-            flooding.run(move || async move {
-                let socket = std::net::UdpSocket::bind("0.0.0.0:0").expect("bind a socket");
-                socket.connect(gateway()).expect("connect to the server");
-                let mut sent: u32 = 0;
-                while !is_stopped.load(Ordering::Relaxed) {
-                    // Ignore errors from the flooder's own full send buffer.
-                    sent += u32::from(socket.send(&flood).is_ok());
-                }
-                sent
-            })
-        });
-        let answered = client.run(move || async move {
-            let mut answered = 0;
-            for _ in 0..QUERIES_DURING_FLOOD {
-                // Retry, as resolvers do.
-                for _ in 0..ATTEMPTS {
-                    if query_udp(gateway(), query.clone()).await.is_ok() {
-                        answered += 1;
-                        break;
-                    }
-                }
-            }
-            answered
-        });
+    let started_at = System.monotonic();
+    let admitted_before = datagrams_admitted(node);
+    let sent = std::thread::scope(|scope| {
+        let flooder = flood(query.clone(), Arc::clone(&stop));
+        scope.spawn(|| flooding.run(move || flooder));
+        let queries = async move {
+            // Until then, the flood is within its burst.
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            timeout(2 * EXCHANGE_TIMEOUT, query_until_answered(query, QUERIES_DURING_FLOOD)).await
+        };
+        let sent = client.run(move || queries);
         stop.store(true, Ordering::Relaxed);
-        let sent = sent.join().expect("the flooder ran");
-        assert_eq!(
-            answered, QUERIES_DURING_FLOOD,
-            "during {sent} queries from another replica"
-        );
+        sent.expect("the other replica gets its responses")
     });
+    let admitted = datagrams_admitted(node) - admitted_before - sent;
+    let seconds = (System.monotonic() - started_at).0.div_ceil(1_000);
+    assert!(
+        admitted <= QUERY_BURST_MAX + QUERY_RATE_MAX * seconds,
+        "{admitted} queries of the flood have reached the server in {seconds} s"
+    );
 }
 
 #[test]

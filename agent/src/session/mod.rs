@@ -164,7 +164,10 @@ impl Session {
         let shutdown = self.shutdown.clone();
         let mut dialer = SessionDialer::new(self.servers.clone());
         let mut open = None;
-        let connecting = async { while self.step(&mut dialer, &mut open).await.is_continue() {} };
+        let connecting = async {
+            dialer.prefer_responsive_server().await;
+            while self.step(&mut dialer, &mut open).await.is_continue() {}
+        };
         shutdown.run_until_cancelled(connecting).await;
         open
     }

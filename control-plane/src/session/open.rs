@@ -10,7 +10,7 @@ use gantry_model::{ApiError, DurationMs, NodeId};
 use gantry_proto::decode_frame;
 use gantry_proto::internal::{Hello, agent_message};
 use gantry_raft::Leader;
-use gantry_rpc::status::{Rejection, from_error, lost_identity, not_leader, revoked};
+use gantry_rpc::status::{Rejection, from_error, lost_identity, not_leader, outdated_hello, revoked};
 use gantry_rpc::timeouts;
 use hyper::Response;
 use tonic::Status;
@@ -71,7 +71,7 @@ impl SessionOpener {
         if !turn.admit_hello(clock) {
             let reason = "has sent a later hello; retrying succeeds if its clock was set back";
             let error = ApiError::unavailable(format!("node {}", node_info.name), reason);
-            return Err(from_error(&error));
+            return Err(outdated_hello(&error));
         }
         let reporter = turn.supersede();
         turn.record_hello(clock.now);

@@ -74,6 +74,24 @@ impl Rejection {
     }
 }
 
+/// The value of the rejection trailer for a hello that is older than one that the leader has accepted.
+const OUTDATED_HELLO: &str = "outdated-hello";
+
+/// Returns the status for a session whose hello is older than one that the leader has accepted.
+#[must_use]
+pub fn outdated_hello(error: &ApiError) -> Status {
+    let mut status = from_error(error);
+    let value = MetadataValue::from_static(OUTDATED_HELLO);
+    status.metadata_mut().insert(REJECTION_TRAILER, value);
+    status
+}
+
+/// Returns whether a status is that of [`outdated_hello`].
+pub(crate) fn is_outdated_hello(status: &Status) -> bool {
+    let value = status.metadata().get(REJECTION_TRAILER);
+    value.is_some_and(|value| value == OUTDATED_HELLO)
+}
+
 /// Maximum length in bytes of an error's reason and of its hint on the wire. After percent encoding and base64, trailers must
 /// fit into HTTP/2's header limit of 16 KiB.
 const TEXT_BYTES_MAX: usize = 2048;

@@ -59,7 +59,10 @@ impl Controller {
         }
         pass.transaction.require.extend(plan.require);
         record(state, &plan.decisions, pass.transaction);
-        if changes_any(state, pass.transaction, &plan.disrupted) {
+        // An earlier gang of this pass was placed because it is then complete, which a stop in the same transaction would make wrong.
+        let mut disrupted = plan.disrupted;
+        disrupted.extend(plan.room.iter().flat_map(|room| preempted_gangs(state, room)));
+        if changes_any(state, pass.transaction, &disrupted) {
             self.work.wake_by(gang.members[0].id, Timestamp::ZERO);
             return false;
         }
@@ -82,6 +85,16 @@ impl Controller {
         self.cache.nominate_gang(room);
         true
     }
+}
+
+/// Returns all services of the gangs that lose a replica for this room.
+fn preempted_gangs(state: &State, room: &GangRoom) -> BTreeSet<ServiceId> {
+    let victims = room.preemptions.iter().flat_map(|(_, preemption)| &preemption.victims);
+    victims
+        .filter_map(|victim| state.service(state.replica(*victim)?.service))
+        .flat_map(|service| state.gang_members(service))
+        .map(|member| member.id)
+        .collect()
 }
 
 /// Returns whether any preemption has to wait for images, which spares the victims of all. Asks their nodes to prepare the images.

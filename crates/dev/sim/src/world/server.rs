@@ -431,7 +431,13 @@ impl World {
         }
         bugs::corrupt(bug, &mut write, leader.controller.state());
         for violation in leader.controller.invariant_violations(&write) {
-            self.check.violation(self.now, violation.invariant, violation.message);
+            // The run ends before the trace shows the entry.
+            let message = format!(
+                "{}, by: {}",
+                violation.message,
+                describe_ops(&write, leader.controller.state())
+            );
+            self.check.violation(self.now, violation.invariant, message);
         }
         self.check
             .check_targets(self.now, leader.controller.state(), &write, &mut leader.usage);
@@ -465,7 +471,6 @@ fn describe(index: usize, entry: &Entry, outcome: Option<&Outcome>, state: &Stat
     let Some((id, write)) = &entry.write else {
         return format!("entry {index} of term {}: blank", entry.term);
     };
-    let ops: Vec<String> = write.ops.iter().map(|op| describe_op(op, state)).collect();
     let rejected = match outcome {
         Some(Outcome::Rejected(rejection)) => format!(" rejected, {rejection};"),
         Some(Outcome::Committed { .. }) | None => String::new(),
@@ -473,8 +478,13 @@ fn describe(index: usize, entry: &Entry, outcome: Option<&Outcome>, state: &Stat
     format!(
         "entry {index} of term {} ({id}):{rejected} {}",
         entry.term,
-        ops.join("; ")
+        describe_ops(write, state)
     )
+}
+
+fn describe_ops(write: &Transaction, state: &State) -> String {
+    let ops: Vec<String> = write.ops.iter().map(|op| describe_op(op, state)).collect();
+    ops.join("; ")
 }
 
 fn describe_op(op: &Op, state: &State) -> String {

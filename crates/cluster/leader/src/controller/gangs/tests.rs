@@ -271,6 +271,21 @@ fn a_gang_preempts_only_if_all_of_it_then_fits() {
 }
 
 #[test]
+fn no_gang_is_completed_and_preempted_in_one_transaction() {
+    let mut cluster = Cluster::new(3);
+    cluster.apply(1, member("a", 2, None));
+    cluster.apply(2, urgent(member("a", 1, None)));
+    assert_eq!(cluster.settle(), [2, 1]);
+    cluster.lose_node_of(1);
+    let mut between = member("b", 2, None);
+    between.placement.priority = 5;
+    cluster.apply(3, between);
+    assert_eq!(cluster.settle(), [1, 1, 0]);
+    cluster.join(4);
+    assert_eq!(cluster.settle(), [0, 1, 2]);
+}
+
+#[test]
 fn an_incomplete_gang_keeps_running_if_no_other_gains() {
     let mut cluster = Cluster::new(3);
     cluster.apply(1, member("a", 3, None));

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use gantry_model::explain::Filter;
-use gantry_model::object::{Node, Replica, Slot, StopCause, StopReason};
+use gantry_model::object::{RelocationCause, Replica, Slot, StopCause, StopReason};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{RolloutEngine, UpdateOrder};
 use gantry_model::{ReplicaId, Timestamp};
@@ -356,9 +356,11 @@ fn moves_within_quota(builder: &mut PlanBuilder<'_>, outgoing: &Outgoing<'_>) ->
     if old.is_endpoint() && !has_substitute {
         return false;
     }
-    let node = old.node.and_then(|id| builder.view.state.node(id));
-    if may_stay_on_node(builder, old) && node.is_some_and(Node::is_schedulable) {
-        // A better balance is not worth an interruption.
+    let is_evicted = old
+        .relocation()
+        .is_some_and(|relocation| relocation.request.cause == RelocationCause::Eviction);
+    if may_stay_on_node(builder, old) && !is_evicted {
+        // A move that nobody has asked for is not worth an interruption.
         relocate::cancel(builder, old, "a quota has no room for its successor");
     } else {
         preparation::stop_first(builder, old, Disruption::Eviction, &outgoing.reason);

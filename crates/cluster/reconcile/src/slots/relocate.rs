@@ -13,6 +13,7 @@ use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{Relocation, RelocationCause, Replica};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::{DurationMs, Timestamp};
+use gantry_scheduler::{NotRelocatable, check_service_relocatable};
 use gantry_state::{NewEvent, Op, State};
 
 use crate::builder::PlanBuilder;
@@ -133,6 +134,10 @@ fn failure(builder: &mut PlanBuilder<'_>, old: &Replica, successors: &[&Replica]
     // The service may have become exclusive, or the replica may have modified a file, since the request.
     if builder.is_exclusive() || builder.is_single_writer(old.slot, goal.revision) {
         return Some("no successor may run beside it".to_string());
+    }
+    // It may also have been released by its workload, for example to debug it.
+    if check_service_relocatable(state, builder.service) == Err(NotRelocatable::BarePod) {
+        return Some(format!("it {}", NotRelocatable::BarePod));
     }
     check_timeout(builder, old).then(|| format!("its successor was not ready within {SUCCESSOR_TIMEOUT}"))
 }

@@ -3,6 +3,8 @@
 use gantry_kube_objects::Json;
 use gantry_kube_translate::workloads::pods::replica_named;
 use gantry_kube_translate::{DeleteOptions, Propagation};
+use gantry_model::object::{RelocationCause, RelocationRequest};
+use gantry_state::{Op, Transaction};
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, assert_refused, condition};
@@ -117,6 +119,22 @@ fn orphaned_pods_are_not_replaced_and_any_replica_set_adopts_them() {
     cluster.apply("ReplicaSet/other", SELECTS_WEB);
     assert_eq!(cluster.names("Pod"), pods);
     assert!(cluster.list("Pod").iter().all(|pod| owner_names(pod) == ["other"]));
+}
+
+#[test]
+fn a_pod_that_is_released_while_its_move_is_decided_stays() {
+    let mut cluster = Cluster::with_nodes(2);
+    cluster.scale(WEB, 1);
+    let name = cluster.pod("Ready");
+    let id = replica_named(cluster.state(), "default", &name)
+        .expect("the pod exists")
+        .id;
+    cluster.apply(&format!("Pod/{name}"), "metadata: {labels: {app: debug}}");
+    let request = RelocationRequest::new(RelocationCause::Relief, "its node is short of memory");
+    cluster.submit(&Transaction::new(cluster.now(), vec![Op::relocate(id, request)]));
+    let replica = cluster.state().replica(id).expect("the replica exists");
+    assert!(replica.is_endpoint() && replica.relocation().is_none(), "{replica:?}");
+    assert_eq!(cluster.pods(), "2 v1 Ready");
 }
 
 #[test]

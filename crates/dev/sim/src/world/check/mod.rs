@@ -234,6 +234,7 @@ impl Checker {
         }
         if before.is_endpoint() && after.desired_reason.is(StopCause::Relocated) {
             self.check_successor(now, after);
+            self.check_moved(now, after);
         }
         if before.desired == Desired::Run && before.is_endpoint() && after.desired_reason.is(StopCause::Replaced) {
             self.retired.entry(after.service).or_default().insert(after.slot);

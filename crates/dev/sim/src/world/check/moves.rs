@@ -9,6 +9,14 @@ use super::Checker;
 const MOVES_PER_SLOT_MAX: u32 = 6;
 
 impl Checker {
+    /// Checks a replica that has just been stopped for its relocation. A client may have released its pod since that was decided.
+    pub(super) fn check_moved(&mut self, now: u64, replica: &Replica) {
+        let service = self.state.service(replica.service);
+        if service.is_some_and(|service| service.metadata.single_replica.is_some()) {
+            self.violation(now, "movable", format!("the bare pod {} was moved", replica.object()));
+        }
+    }
+
     /// Checks a relocation that has just started.
     pub(super) fn check_mover(&mut self, now: u64, replica: &Replica) {
         if replica
@@ -25,7 +33,6 @@ impl Checker {
                 || gantry_reconcile::is_exclusive(spec)
                 || spec.placement.gang.is_some()
                 || spec.placement.rebalance == Some(Rebalance::Off)
-                || service.metadata.single_replica.is_some()
         });
         if must_stay {
             self.violation(now, "movable", format!("{} must not move", replica.object()));

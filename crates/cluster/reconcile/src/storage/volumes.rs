@@ -419,7 +419,10 @@ pub(crate) fn demand(
 
     let group = Group::of(state, service, spec);
     let own = slot_claims(state, service, spec, slot);
-    let claims = group.claims(slot);
+    let mut claims = group.claims(slot);
+    if spec.placement.volumes != service.spec.placement.volumes {
+        pin_as_current_revision(state, service, slot, &mut claims);
+    }
     // A Kubernetes claim that was created again has nothing to do with the predecessor's data.
     let predecessor = predecessor.filter(|_| !own.iter().any(|claim| released_volumes::is_new(state, claim)));
     let existing = locate_all(&group, &claims, &own, predecessor);
@@ -448,6 +451,15 @@ pub(crate) fn demand(
         csi: None,
     };
     (Vec::from_iter(preferred), demand)
+}
+
+/// Pins those `claims` that the service's current spec pins. A replica of an earlier revision, for which a volume was a cache, would
+/// otherwise start elsewhere and take the volume's record along.
+fn pin_as_current_revision(state: &State, service: &Service, slot: Slot, claims: &mut [VolumeClaim]) {
+    let current = state.volume_claims(service, &service.spec, slot);
+    for claim in claims {
+        claim.pinned |= current.iter().any(|other| other.pinned && other.key == claim.key);
+    }
 }
 
 /// Whether other services must run on the node of this slot. They join only the first.

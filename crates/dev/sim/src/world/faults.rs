@@ -1,7 +1,10 @@
 //! Fault injection and the final repair phase, after which the cluster must converge within a bounded time.
 
-use gantry_model::DurationMs;
-use gantry_model::object::{Availability, NodeStatus};
+use std::collections::BTreeSet;
+
+use gantry_model::explain::{Filter, WaitReason};
+use gantry_model::object::{Availability, NodeStatus, Replica};
+use gantry_model::{DurationMs, NodeId};
 
 use crate::kubernetes::{self, Workload};
 use crate::script::{Fault, Feature, Host, LATE_NODE, ScriptAction};
@@ -202,6 +205,7 @@ impl World {
                 self.run_client_action(ScriptAction::Kubernetes(request));
             }
             self.promote_orphaned_copies();
+            self.make_room_for_pinned_replicas();
         }
         let (quiet_ms, timeout_ms) = match self.script.features.is_empty() {
             true => (IDLE_MS, CONVERGENCE_TIMEOUT_MS),
@@ -237,6 +241,33 @@ impl World {
             if state.node(record.node).is_none() && state.standby_of(&record.key).is_some() {
                 let volume = record.key.clone();
                 self.run_client_action(ScriptAction::Promote { volume });
+            }
+        }
+    }
+
+    /// Follows the hint of a replica whose data is on a pool's machine without room for it. Those machines are small, and the replicas
+    /// that fill them may fit nowhere else.
+    fn make_room_for_pinned_replicas(&mut self) {
+        let state = self.check.state.clone();
+        let names: BTreeSet<&str> = state.replicas().filter_map(full_node_with_data_of).collect();
+        let full: BTreeSet<NodeId> = state
+            .machines()
+            .filter_map(|machine| state.node(machine.id))
+            .filter(|node| names.contains(node.name.as_str()))
+            .map(|node| node.id)
+            .collect();
+        if full.is_empty() {
+            return;
+        }
+        // The nodes move data only with this feature.
+        if !self.script.has(Feature::Volumes) {
+            let service = specs::BURST.to_string();
+            return self.run_client_action(ScriptAction::Delete { service });
+        }
+        let volumes = Vec::from_iter(state.volumes(""));
+        for (choice, record) in volumes.into_iter().rev().enumerate() {
+            if full.contains(&record.node) {
+                self.run_client_action(ScriptAction::MoveVolume { choice, node: 0 });
             }
         }
     }
@@ -307,4 +338,15 @@ impl World {
         }
         self.check.final_checks(self.now);
     }
+}
+
+/// Returns the name of the node that a pending replica is pinned to, if that lacks CPU or memory for it.
+fn full_node_with_data_of(replica: &Replica) -> Option<&str> {
+    let explanation = replica.explanation.as_deref().filter(|_| replica.node.is_none())?;
+    let Some(WaitReason::Pinned { node, .. }) = &explanation.reason else {
+        return None;
+    };
+    let mut filters = explanation.rejections.iter().map(|rejection| rejection.filter);
+    let lacks_room = filters.any(|filter| matches!(filter, Filter::Cpu | Filter::Memory));
+    (lacks_room && replica.is_active()).then_some(node)
 }

@@ -83,8 +83,16 @@ impl Checker {
         }
     }
 
-    /// Checks that a relocated replica keeps serving until its successor has served.
+    /// Checks that a relocated replica keeps serving until its successor has served, unless its predecessor still serves.
     pub(super) fn check_successor(&mut self, now: u64, replica: &Replica) {
+        // The decision was made before the reports of its entry.
+        let is_covered = self
+            .before
+            .replicas_of(replica.service)
+            .any(|other| other.slot == replica.slot && other.id != replica.id && other.is_endpoint());
+        if is_covered {
+            return;
+        }
         let newest = self.served.get(&(replica.service, replica.slot));
         if newest.is_none_or(|created_at| *created_at <= replica.created_at) {
             let message = format!("{} was relocated before its successor served", replica.object());

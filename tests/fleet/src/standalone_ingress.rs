@@ -1,4 +1,4 @@
-//! A standalone ingress for `tests/bench/ingress`: `standalone LISTEN WORKERS FILE` serves the `SnapshotDelta` in a JSON file until it
+//! A standalone ingress for `tests/bench/ingress`: `standalone-ingress LISTEN WORKERS FILE` serves the `SnapshotDelta` in a JSON file until it
 //! is killed.
 
 use std::error::Error;
@@ -11,7 +11,7 @@ use gantry_ingress::{Certificates, Config, Ingress, Table};
 async fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [listen, workers, file] = arguments.as_slice() else {
-        return Err("usage: standalone LISTEN WORKERS FILE".into());
+        return Err("usage: standalone-ingress LISTEN WORKERS FILE".into());
     };
     let config = Config {
         http: Some(listen.parse()?),

@@ -29,7 +29,6 @@ mod kubelet_dirs;
 mod limits;
 mod metrics;
 mod mount_table;
-mod moves;
 mod network;
 mod node;
 mod offline;
@@ -43,6 +42,7 @@ mod testing;
 mod tests;
 mod trial;
 mod usage;
+mod volume_moves;
 mod volume_users;
 mod workers;
 
@@ -87,7 +87,6 @@ use crate::grpc::upgrade::UpgradeService;
 use crate::host::clock::Clock;
 use crate::host::{blocking, capacity};
 use crate::limits::{INCOMING_QUEUE_CAPACITY, REPLICA_REQUESTS_MAX};
-use crate::moves::Moves;
 use crate::network::applier::{Datapath, DesiredNetwork, SetNumber};
 use crate::network::host_ports::HostPorts;
 use crate::network::probes::NetworkProbes;
@@ -102,6 +101,7 @@ use crate::replica::supervisor::{self, Ack, Supervisor};
 use crate::session::identity::{self, Member};
 use crate::session::membership;
 use crate::session::{NodeInfo, Session};
+use crate::volume_moves::Moves;
 pub use config::{AGENT_PORT, AgentConfig, EvictionConfig, Join};
 pub use gantry_datapath::{run_dns_broker, run_dns_process, run_tunnel_daemon};
 pub use gantry_ingress::Config as IngressConfig;
@@ -313,7 +313,7 @@ impl Agent {
         // The first session may allocate the node's subnet.
         scans::scan_routes(&shared).await;
         csi_tasks::restore(&shared, &config.data_dir).await?;
-        moves::restore(&shared, &config.data_dir).await?;
+        volume_moves::restore(&shared, &config.data_dir).await?;
         let mut pressure = pressure::Monitor::new(&config, Arc::clone(&shared), containers.clone());
         pressure.check().await;
         let probes = NetworkProbes::new(

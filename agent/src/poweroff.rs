@@ -26,10 +26,10 @@ use tokio_util::sync::CancellationToken;
 use crate::config::AgentConfig;
 use crate::engine::Engine;
 use crate::host::blocking;
-use crate::moves::Moves;
 use crate::node::context::Shared;
 use crate::node::shutdown::Step;
 use crate::offline;
+use crate::volume_moves::Moves;
 
 /// How long the node waits for the leader to confirm its withdrawal. It covers a change of the leader.
 const WITHDRAWAL_TIMEOUT: DurationMs = DurationMs(2_500);

@@ -14,7 +14,7 @@ use gantry_pki::{IDENTITY_FILE, Identity};
 use crate::engine::store::RecordStore;
 use crate::host::blocking;
 use crate::session::membership;
-use crate::{csi, data_dir, drivers, moves};
+use crate::{csi, data_dir, drivers, volume_moves};
 
 /// The check of a new binary on trial.
 pub(crate) async fn check_as_new_binary(data_dir: PathBuf, run_dir: PathBuf) -> Result<(), ApiError> {
@@ -46,7 +46,7 @@ fn check_files(data_dir: &Path, run_dir: &Path) -> Result<(), ApiError> {
     data_dir::check::assignments(data_dir, run_dir)?;
     RecordStore::check_files(data_dir)?;
     csi::recovery::check_files(&data_dir.join("csi"))?;
-    moves::check_files(data_dir)?;
+    volume_moves::check_files(data_dir)?;
     drivers::file_check::check_files(data_dir)
 }
 

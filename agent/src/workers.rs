@@ -7,7 +7,7 @@ use gantry_helper::{Handler, Kind};
 use crate::host::helper::run_helper;
 use crate::host::tree_copy::CopyTree;
 use crate::host::worker;
-use crate::moves::repository_process;
+use crate::volume_moves::repository_process;
 
 const IMAGE_JOBS: [&[Handler]; 4] = [
     gantry_image_store::JOBS,

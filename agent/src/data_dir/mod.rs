@@ -13,7 +13,7 @@
 //! | `csi/` | the journal of calls to CSI drivers (see `csi`) |
 //! | `retained-logs/` | logs of removed replicas (see `retained_logs`) |
 //! | `trash/` | directories that are being deleted (see `trash`) |
-//! | `volumes/.moves/` | records and incoming copies of volume moves (see `moves`) |
+//! | `volumes/.moves/` | records and incoming copies of volume moves (see `volume_moves`) |
 //! | `volumes/`, `images/`, `shim/` | owned by the drivers |
 //!
 //! Secrets are stored only in `run_dir`, readable only by the owner. They survive an agent restart but not a reboot.

@@ -8,7 +8,7 @@ use gantry_model::spec::Mode;
 use gantry_model::{DurationMs, Hint, NodeId, Remedy, Timestamp, hint};
 use gantry_proto::Convert;
 use gantry_proto::api::ExplainReply;
-use gantry_reconcile::moves::volumes_to_drain;
+use gantry_reconcile::volume_moves::volumes_to_drain;
 use gantry_scheduler::Tenant;
 use gantry_state::State;
 

@@ -297,7 +297,7 @@ fn explain_drain(state: &State, node: &Node, now: Timestamp) -> ExplainReply {
         0 => "no replicas remaining".to_string(),
         count => format!("{} remaining", plural(count, "replica")),
     };
-    let volumes = gantry_reconcile::moves::left_to_drain(state, node.id);
+    let volumes = gantry_reconcile::volume_moves::left_to_drain(state, node.id);
     let count =
         |stays| u32::try_from(volumes.iter().filter(|volume| volume.stays == stays).count()).unwrap_or(u32::MAX);
     let with_hint = left.iter().find(|remaining| !remaining.hint.is_empty());

@@ -12,7 +12,7 @@ use gantry_model::volume_move::MovePhase;
 use gantry_model::{ApiError, ErrorCode, MoveId, Name, Timestamp};
 use gantry_proto::api;
 use gantry_proto::internal::{RestoredVolume, VolumeRepository};
-use gantry_reconcile::moves::MoveGroup;
+use gantry_reconcile::volume_moves::MoveGroup;
 use gantry_rpc::keyed_limiter::KeyedLimiter;
 use gantry_rpc::task;
 use gantry_scheduler::Tenant;

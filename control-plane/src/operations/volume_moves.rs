@@ -11,7 +11,7 @@ use gantry_model::volume_move::VolumeMove;
 use gantry_model::{ApiError, ByteSize, MoveId, NodeId};
 use gantry_proto::{Convert, api};
 use gantry_reconcile::copies::{self, Located};
-use gantry_reconcile::moves::{self, MoveGroup};
+use gantry_reconcile::volume_moves::{MoveGroup, describe, users_blocker, volumes_to_drain};
 use gantry_state::{State, Transaction};
 
 use super::explain::node_name;
@@ -181,7 +181,7 @@ fn reply(state: &State, volume_move: &VolumeMove) -> api::VolumeMoveReply {
         target: node_name(state, volume_move.transfer.target),
         copied_bytes: copied.0,
         total_bytes: total.0,
-        description: moves::describe(state, volume_move),
+        description: describe(state, volume_move),
     }
 }
 
@@ -190,7 +190,7 @@ pub fn preview(state: &State, nodes: &[NodeId]) -> (Vec<api::PlannedVolumeMove>,
     let mut planned = Vec::new();
     let mut seen = BTreeSet::new();
     let mut moved = BTreeSet::new();
-    for record in nodes.iter().flat_map(|node| moves::volumes_to_drain(state, *node)) {
+    for record in nodes.iter().flat_map(|node| volumes_to_drain(state, *node)) {
         if !seen.insert(record.key.clone()) {
             continue;
         }
@@ -202,7 +202,7 @@ pub fn preview(state: &State, nodes: &[NodeId]) -> (Vec<api::PlannedVolumeMove>,
             seen.extend(group.keys.iter().cloned());
             let target = group.choose_target(state)?;
             moved.extend(group.keys.iter().cloned());
-            entry.reason = moves::users_blocker(state, record.node, &group.keys).unwrap_or_default();
+            entry.reason = users_blocker(state, record.node, &group.keys).unwrap_or_default();
             Ok(target)
         });
         match target {

@@ -45,7 +45,7 @@ pub use evacuation::attachments::explain_attachment;
 pub use evacuation::drain_failure::drain_failure;
 pub use evacuation::evacuate::{RemainingReplica, remaining};
 pub use evacuation::node_removal::{end_removed_pod, remove_node};
-pub use evacuation::{attachments, moves};
+pub use evacuation::{attachments, volume_moves};
 pub use gang::{GANG_REPAIR_TIMEOUT, GangPlan, WaitingGang, waiting_gangs};
 pub use invariant::{InvariantViolation, check_invariants};
 pub use names::replica_name;

@@ -97,12 +97,16 @@ fn status<'a>(state: &State, record: &'a VolumeRecord) -> Status<'a> {
         Status::new(
             Progressing,
             "restoring",
-            gantry_reconcile::moves::describe(state, current),
+            gantry_reconcile::volume_moves::describe(state, current),
         )
     } else if !state.is_ready(record.node) {
         Status::new(Degraded, "unreachable", "its node is down")
     } else if let Some(current) = current {
-        Status::new(Progressing, "moving", gantry_reconcile::moves::describe(state, current))
+        Status::new(
+            Progressing,
+            "moving",
+            gantry_reconcile::volume_moves::describe(state, current),
+        )
     } else if state.service_named(&record.user.namespace, &record.user.name).is_none() {
         Status::new(Inactive, "retained", "the service that used it last was deleted")
     } else if is_left_behind(state, record) {
@@ -177,7 +181,7 @@ fn claim_status(state: &State, claim: &Claim) -> Status<'static> {
         Status::new(
             Progressing,
             "restoring",
-            gantry_reconcile::moves::describe(state, restore),
+            gantry_reconcile::volume_moves::describe(state, restore),
         )
     } else if attachment.is_none() && users(state, &claim.volume).is_empty() {
         Status::new(Inactive, "retained", "no service mounts it")

@@ -30,7 +30,7 @@ use gantry_model::volume_copy::CopyKind;
 use gantry_model::volume_move::{AdoptedCopy, MovePhase, Origin, VolumeMove};
 use gantry_model::{DurationMs, MoveId, NodeId, ObjectRef, Timestamp};
 use gantry_reconcile::copies::{self, Located, Verdict};
-use gantry_reconcile::moves::MoveGroup;
+use gantry_reconcile::volume_moves::MoveGroup;
 use gantry_scheduler::{Tenant, meets_constraints};
 use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use gantry_model::object::Node;
 use gantry_model::volume_move::{MovePhase, VolumeMove};
 use gantry_model::{DurationMs, MoveId, NodeId, Timestamp};
-use gantry_reconcile::moves::{MoveGroup, is_evacuating, volumes_to_drain};
+use gantry_reconcile::volume_moves::{MoveGroup, is_evacuating, volumes_to_drain};
 use gantry_state::{State, Transaction};
 
 use super::writes;

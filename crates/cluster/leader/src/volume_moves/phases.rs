@@ -21,10 +21,10 @@
 use gantry_model::object::Node;
 use gantry_model::volume_move::{CopyState, MovePhase, Origin, VolumeMove};
 use gantry_model::{DurationMs, NodeId, Timestamp};
-use gantry_reconcile::moves::{
+use gantry_reconcile::usable_copies::Original;
+use gantry_reconcile::volume_moves::{
     MoveError, MoveGroup, is_evacuating, is_given_up, preceding_move, stop_blocker, unfenced_user, users,
 };
-use gantry_reconcile::usable_copies::Original;
 use gantry_reconcile::{TURN_WAIT_MAX, View};
 use gantry_state::{State, Transaction};
 

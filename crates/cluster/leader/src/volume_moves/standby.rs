@@ -19,8 +19,8 @@
 use gantry_model::object::{Availability, Node, Service, Suspension, VolumeRecord};
 use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
 use gantry_model::{DurationMs, MoveId, NodeId, Timestamp};
-use gantry_reconcile::moves::{MoveError, MoveGroup, unfenced_user};
 use gantry_reconcile::usable_copies::{MissingWrites, Original, PlannedStop, SpareCopy, is_last_standby};
+use gantry_reconcile::volume_moves::{MoveError, MoveGroup, unfenced_user};
 use gantry_state::{State, Transaction};
 
 use super::writes;

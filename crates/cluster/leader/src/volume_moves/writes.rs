@@ -27,8 +27,8 @@ use gantry_model::volume_copy::CopyKind;
 use gantry_model::volume_move::{MovePhase, Origin, ReplacedCopy, Transfer, VolumeMove};
 use gantry_model::{DurationMs, MoveId, NodeId, ObjectRef, Timestamp};
 use gantry_reconcile::copies;
-use gantry_reconcile::moves::{MoveGroup, describe};
 use gantry_reconcile::usable_copies::{MissingWrites, Original};
+use gantry_reconcile::volume_moves::{MoveGroup, describe};
 use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
 
 use crate::writes::unchanged;

@@ -5,7 +5,7 @@ use gantry_model::phase::{Desired, StateReason};
 use gantry_model::{Hint, NodeId, ReplicaId, hint, plural};
 use gantry_state::State;
 
-use crate::evacuation::moves::{self, DrainedVolume};
+use crate::evacuation::volume_moves::{self, DrainedVolume};
 use crate::names::display_name;
 use crate::remedies;
 use crate::requirements::budget::eviction_blocker;
@@ -43,7 +43,7 @@ pub fn remaining(state: &State, node: NodeId) -> Vec<RemainingReplica> {
         )
     });
     let down = state.node(node).is_some_and(|node| node.status == NodeStatus::Down);
-    let data = moves::left_to_drain(state, node);
+    let data = volume_moves::left_to_drain(state, node);
     left.into_iter()
         .map(|replica| describe_remaining(state, replica, node, down, &data))
         .collect()

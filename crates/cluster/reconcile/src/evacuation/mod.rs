@@ -5,5 +5,5 @@
 pub mod attachments;
 pub(crate) mod drain_failure;
 pub(crate) mod evacuate;
-pub mod moves;
 pub(crate) mod node_removal;
+pub mod volume_moves;

@@ -16,7 +16,7 @@ use gantry_scheduler::explain_removed_directory;
 use gantry_state::State;
 
 use crate::calendar::{local_time, next_run, time_zone};
-use crate::evacuation::{attachments, moves};
+use crate::evacuation::{attachments, volume_moves};
 use crate::names::{auxiliary_exit, display_name, last_exit, not_serving_reason, pod_name, replica_object, warning};
 use crate::remedies;
 use crate::reports::convergence::converged;
@@ -347,7 +347,7 @@ fn blocked_by_node(state: &State, replica: &Replica) -> Option<(String, Hint)> {
     if let Some(record) = unfinished.find(|volume_move| keys.iter().any(|key| volume_move.keys.contains(key))) {
         if let Some(why) = copies::await_data(state, replica).filter(|_| record.phase == MovePhase::Standby) {
             return Some((
-                format!("{}; {}", moves::describe(state, record), why.summary),
+                format!("{}; {}", volume_moves::describe(state, record), why.summary),
                 why.to_hint(),
             ));
         }
@@ -361,7 +361,7 @@ fn blocked_by_node(state: &State, replica: &Replica) -> Option<(String, Hint)> {
                 }
             )
         });
-        return Some((moves::describe(state, record), hint.unwrap_or_default()));
+        return Some((volume_moves::describe(state, record), hint.unwrap_or_default()));
     }
     let is_running = replica.is_active() && replica.node.is_some();
     let dispute = is_running.then(|| copies::hold(state, replica)).flatten();

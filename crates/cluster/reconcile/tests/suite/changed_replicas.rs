@@ -4,7 +4,7 @@ use gantry_model::object::{Replica, TemplateChanges};
 use gantry_model::spec::{Resize, Resources, ServiceSpec, VolumeRule};
 use gantry_model::{MilliCpu, ServiceId};
 use gantry_reconcile::demand_of_new_slot;
-use gantry_reconcile::moves::MoveGroup;
+use gantry_reconcile::volume_moves::MoveGroup;
 use gantry_state::Op;
 
 use crate::data::with_data;

@@ -6,7 +6,7 @@ use gantry_model::phase::Desired;
 use gantry_model::spec::{Mount, MountKind, PortMode, PortSpec, Protocol, Toleration};
 
 use gantry_reconcile::converged;
-use gantry_reconcile::moves::volumes_to_drain;
+use gantry_reconcile::volume_moves::volumes_to_drain;
 use gantry_state::Op;
 
 use crate::world::World;

@@ -157,7 +157,7 @@ impl World {
             .volume_moves()
             .filter(|volume_move| !volume_move.phase.has_ended());
         let moves: Vec<_> = moves
-            .map(|volume_move| gantry_reconcile::moves::describe(&self.state, volume_move))
+            .map(|volume_move| gantry_reconcile::volume_moves::describe(&self.state, volume_move))
             .collect();
         self.violate("convergence", format!("replicas {replicas:?}, moves {moves:?}"));
     }

@@ -129,7 +129,7 @@ fn a_budget_of_zero_holds_up_the_move_of_a_claim_but_no_update() {
         cluster.apply(BUDGET, "spec: {minAvailable: 1}");
         let blocker = |cluster: &Cluster| {
             let record = cluster.state().volumes("").next().expect("the claim is bound");
-            gantry_reconcile::moves::users_blocker(cluster.state(), record.node, &[record.key.clone()].into())
+            gantry_reconcile::volume_moves::users_blocker(cluster.state(), record.node, &[record.key.clone()].into())
         };
         let why = blocker(&cluster).unwrap_or_default();
         assert!(why.contains("allows 0 of 1 replica"), "{workload}: {why}");
@@ -190,7 +190,7 @@ fn the_move_of_a_claim_waits_for_the_pods_of_other_workloads() {
     let blocker = |cluster: &Cluster, claims: &[&str]| {
         let node = cluster.state().node_named("n1").expect("the node exists");
         let keys = claims.iter().map(|claim| format!("default_PVC.{claim}")).collect();
-        gantry_reconcile::moves::users_blocker(cluster.state(), node.id, &keys).unwrap_or_default()
+        gantry_reconcile::volume_moves::users_blocker(cluster.state(), node.id, &keys).unwrap_or_default()
     };
     for limit in ["maxUnavailable: 1", "minAvailable: 2"] {
         let mut cluster = sharing_a_budget("StatefulSet", pod, limit);

@@ -9,7 +9,7 @@ use gantry_leader::volumes::retention::{expendable, findings};
 use gantry_model::csi::{CsiNodeDriver, CsiPhase, CsiReport};
 use gantry_model::volume_copy::{COPY_RETENTION, CopyKind, Lineage, VolumeCopy};
 use gantry_model::{MoveId, Uid};
-use gantry_reconcile::moves::{MoveError, MoveGroup, left_to_drain, users};
+use gantry_reconcile::volume_moves::{MoveError, MoveGroup, left_to_drain, users};
 use gantry_state::{Object, State};
 use serde_json::{Value, json};
 

@@ -20,7 +20,7 @@ use gantry_model::volume_copy::{CopyKind, RetiredName};
 use gantry_model::volume_move::VolumeMove;
 use gantry_model::{ApiError, MoveId, NodeId, Timestamp};
 use gantry_reconcile::copies::{self, Located};
-use gantry_reconcile::moves::{MoveGroup, describe, unfenced_user};
+use gantry_reconcile::volume_moves::{MoveGroup, describe, unfenced_user};
 use gantry_state::{Key, Object, Op, State, Transaction};
 
 use crate::admission::{Decision, unchanged};

@@ -22,8 +22,8 @@ use gantry_model::volume_copy::CopyKind;
 use gantry_model::volume_move::{MOVE_REPORTS_MAX, MovePhase, Origin, VolumeMove};
 use gantry_model::{ApiError, ByteSize, MoveId, NodeId, Timestamp};
 use gantry_reconcile::copies;
-use gantry_reconcile::moves::{MoveGroup, describe, is_evacuating};
 use gantry_reconcile::usable_copies::Original;
+use gantry_reconcile::volume_moves::{MoveGroup, describe, is_evacuating};
 use gantry_state::{State, Transaction};
 
 use super::volume_adoption::{self, check_fenced, find_volume};

@@ -5,8 +5,8 @@ use gantry_model::object::{Availability, NodeCondition, Suspension};
 use gantry_model::volume_copy::{CopyKind, Lineage, VolumeCopy};
 use gantry_model::volume_move::{MovePhase, MoveReport, Transfer};
 use gantry_model::{DurationMs, MoveId, Timestamp, Uid};
-use gantry_reconcile::moves::left_to_drain;
 use gantry_reconcile::usable_copies::{describe_any_data, describe_data_holding};
+use gantry_reconcile::volume_moves::left_to_drain;
 use gantry_reconcile::{Target, explain};
 use gantry_state::Op;
 

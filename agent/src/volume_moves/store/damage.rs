@@ -17,7 +17,7 @@ use crate::drivers::volumes::{copies, metadata};
 
 impl MoveStore {
     /// Fails if one of the repairs below would discard a file that exists. Changes nothing.
-    pub(in crate::moves) fn check_files(&self) -> Result<(), ApiError> {
+    pub(in crate::volume_moves) fn check_files(&self) -> Result<(), ApiError> {
         for dir in check::directories(&self.volumes.join(".moves"))? {
             for (_, file) in RECORDS {
                 check::content(&dir.join(file), |text| serde_json::from_slice::<Transfer>(text).is_ok())?;
@@ -52,7 +52,7 @@ impl MoveStore {
     }
 
     /// Retires a complete standby copy whose time or lineages are damaged, so that the next pass neither trusts nor overwrites it.
-    pub(in crate::moves) fn check_complete(&self, transfer: &Transfer) -> io::Result<()> {
+    pub(in crate::volume_moves) fn check_complete(&self, transfer: &Transfer) -> io::Result<()> {
         let complete = self.complete(transfer);
         let staging = complete.join("volumes");
         if transfer.origin != Origin::Standby || complete.join(RETIRING).exists() {

@@ -332,7 +332,7 @@ mod tests {
     use gantry_model::{ApiError, MoveId};
 
     use super::{KeyedLimiter, denied, in_turn};
-    use crate::moves::CALLS_PER_MOVE_MAX;
+    use crate::volume_moves::CALLS_PER_MOVE_MAX;
 
     fn allow() -> Ready<Result<(), ApiError>> {
         ready(Ok(()))

@@ -11,7 +11,7 @@ const REASON_CHARS_MAX: usize = 1024;
 
 /// A failed call, as the API reports it.
 #[derive(Debug)]
-pub(in crate::moves) struct RepositoryError {
+pub(in crate::volume_moves) struct RepositoryError {
     pub code: ErrorCode,
     pub reason: String,
 }

@@ -20,7 +20,7 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use super::error::RepositoryError;
-use crate::moves::snapshot_tags::{identity_of, is_later, to_proto};
+use crate::volume_moves::snapshot_tags::{identity_of, is_later, to_proto};
 
 /// The jobs of a helper of [`Kind::Repository`](gantry_helper::Kind::Repository).
 pub(crate) const JOBS: &[Handler] = &[
@@ -57,14 +57,14 @@ pub(super) enum Question {
 
 /// What to do if there is no repository at a location.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::moves) enum IfMissing {
+pub(in crate::volume_moves) enum IfMissing {
     Fail,
     Create,
 }
 
 /// Opens the repository, and returns its ID.
 #[derive(Serialize, Deserialize)]
-pub(in crate::moves) struct Open {
+pub(in crate::volume_moves) struct Open {
     pub location: String,
     pub credentials: Credentials,
     /// The volume's name.
@@ -168,7 +168,7 @@ fn check_tags(snapshot: Snapshot) -> Result<Snapshot> {
 
 /// How the snapshots with a volume's name relate to the volume.
 #[derive(Serialize, Deserialize)]
-pub(in crate::moves) struct History {
+pub(in crate::volume_moves) struct History {
     /// The latest snapshot of this very volume.
     pub latest: Option<Snapshot>,
     /// Whether there are only snapshots of earlier volumes, whose data may exist nowhere else.

@@ -18,12 +18,12 @@ const MARKER: &str = "for-csi";
 
 impl MoveStore {
     /// Marks the copy in `dir` as that of a CSI volume.
-    pub(in crate::moves) fn mark_for_csi(dir: &Path) -> io::Result<()> {
+    pub(in crate::volume_moves) fn mark_for_csi(dir: &Path) -> io::Result<()> {
         fs::create_dir(dir.join(MARKER))
     }
 
     /// Returns the CSI volumes whose files a restore has yet to replace.
-    pub(in crate::moves) fn csi_copies(&self, transfer: &Transfer) -> io::Result<Vec<String>> {
+    pub(in crate::volume_moves) fn csi_copies(&self, transfer: &Transfer) -> io::Result<Vec<String>> {
         let staging = self.complete(transfer).join("volumes");
         let mut marked = Vec::new();
         for name in names_in(&staging)? {
@@ -35,7 +35,7 @@ impl MoveStore {
     }
 
     /// Checks that the restored files fit into the volume at `root`, and makes an old copy of its current ones.
-    pub(in crate::moves) fn keep_files(
+    pub(in crate::volume_moves) fn keep_files(
         &self,
         transfer: &Transfer,
         name: &str,
@@ -67,7 +67,7 @@ impl MoveStore {
     }
 
     /// Makes the volume at `root` equal to its restored copy, and sets that aside until the move is forgotten.
-    pub(in crate::moves) fn replace_files(
+    pub(in crate::volume_moves) fn replace_files(
         &self,
         transfer: &Transfer,
         name: &str,

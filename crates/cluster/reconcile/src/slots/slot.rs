@@ -360,7 +360,7 @@ fn moves_within_quota(builder: &mut PlanBuilder<'_>, outgoing: &Outgoing<'_>) ->
         .relocation()
         .is_some_and(|relocation| relocation.request.cause == RelocationCause::Eviction);
     if may_stay_on_node(builder, old) && !is_evicted {
-        // A move that nobody has asked for is not worth an interruption.
+        // An optional move is not worth an interruption.
         relocate::cancel(builder, old, "a quota has no room for its successor");
     } else {
         preparation::stop_first(builder, old, Disruption::Eviction, &outgoing.reason);

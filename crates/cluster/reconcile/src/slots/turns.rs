@@ -2,7 +2,7 @@
 //!
 //! For example, a drained node has `db.1` and `db.2` of an exclusive service. `db.2` serves until `db.1` is ready on another node.
 //!
-//! Out of scope: replicas that move with their local volumes, which `moves` orders.
+//! Out of scope: replicas that move with their local volumes, which `volume_moves` orders.
 
 use std::collections::BTreeSet;
 

@@ -263,11 +263,12 @@ fn dual_stack_services_have_a_and_aaaa_records() {
     );
 }
 
-/// Sends a query until `stop` is set.
+/// Sends a query until `stop` is set, or until the test must have failed.
 async fn flood(query: Vec<u8>, stop: Arc<AtomicBool>) {
     let socket = std::net::UdpSocket::bind("0.0.0.0:0").expect("bind a socket");
     socket.connect(gateway()).expect("connect to the server");
-    while !stop.load(Ordering::Relaxed) {
+    let started_at = System.monotonic();
+    while !stop.load(Ordering::Relaxed) && (System.monotonic() - started_at).to_std() < 5 * EXCHANGE_TIMEOUT {
         // The flooder's own send buffer may be full.
         let _ = socket.send(&query);
     }
@@ -315,11 +316,11 @@ fn flooding_replica_does_not_starve_others() {
     let sent = std::thread::scope(|scope| {
         let flooder = flood(query.clone(), Arc::clone(&stop));
         scope.spawn(|| flooding.run(move || flooder));
-        let queries = async move {
-            // Until then, the flood is within its burst.
-            tokio::time::sleep(RETRY_INTERVAL).await;
-            timeout(2 * EXCHANGE_TIMEOUT, query_until_answered(query, QUERIES_DURING_FLOOD)).await
-        };
+        eventually("the flood has used up its burst", || {
+            datagrams_admitted(node) > admitted_before + QUERY_BURST_MAX
+        });
+        let queries =
+            async move { timeout(2 * EXCHANGE_TIMEOUT, query_until_answered(query, QUERIES_DURING_FLOOD)).await };
         let sent = client.run(move || queries);
         stop.store(true, Ordering::Relaxed);
         sent.expect("the other replica gets its responses")

@@ -131,8 +131,8 @@ fn members(table: &mut Table) {
     );
     table.service = "gantry.internal.v1.Raft";
     table.add_empty(
-        "Append Vote InstallSnapshot TransferLeader Propose ReadIndex ChangeMembers Announce ExchangeWatches AwaitWatch \
-         StateChecksum ReportMinority ObjectHashes",
+        "Append StreamAppends Vote InstallSnapshot TransferLeader Propose ReadIndex ChangeMembers Announce ExchangeWatches \
+         AwaitWatch StateChecksum ReportMinority ObjectHashes",
         NONE,
     );
     table.service = "gantry.internal.v1.Recovery";

@@ -1,5 +1,6 @@
 //! `gantry.internal.v1.Raft`: the transport of `raft` over gRPC.
 
+mod appends;
 mod compression;
 mod consensus;
 mod forwarding;

@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::stream::BoxStream;
 use gantry_leader::watchers::Watchers;
 use gantry_model::ServerId;
 use gantry_model::object::Role;
@@ -19,11 +21,13 @@ use gantry_proto::{Convert, DecodeError};
 use gantry_raft::wire::{self, Forwarded, Proposal};
 use gantry_raft::{Checksum, HandleError, object_hash};
 use gantry_rpc::task;
+use gantry_rpc::wake_gate::when_woken;
 use gantry_rpc::{Caller, Remote, require};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::appends::STREAM_USE_MAX;
 use super::{consensus, forwarding};
 use crate::context::watch_engine::Follower;
 use crate::context::{Build, Context, Watches};
@@ -34,6 +38,9 @@ const CHUNKS_AHEAD: usize = 4;
 
 /// How long `AwaitWatch` waits. It must not outlast the grace period of a closing connection.
 const AWAIT_WATCH_MAX: Duration = Duration::from_secs(10);
+
+/// When a stream of appends ends. The leader has stopped using it by then, and a closing connection is still in its grace period.
+const APPEND_STREAM_AGE_MAX: Duration = Duration::from_millis(2 * STREAM_USE_MAX.0);
 
 /// Hashes in one message, of 8 bytes each.
 const HASHES_PER_MESSAGE: usize = 64 * 1024;
@@ -57,7 +64,7 @@ impl RaftService {
     }
 
     /// Notifies Raft when the leader's connection closes.
-    fn watch_leader(&self, request: &Request<AppendRequest>) {
+    fn watch_leader<T>(&self, request: &Request<T>) {
         let Some(caller) = request.extensions().get::<Caller>() else {
             return;
         };
@@ -76,6 +83,33 @@ impl RaftService {
     async fn handle(&self, to: u64, request: wire::Request) -> Result<wire::Response, Status> {
         let handled = self.context.raft.handle(ServerId(to), request).await;
         handled.map_err(rejected)
+    }
+
+    async fn handle_append(&self, request: AppendRequest) -> Result<AppendReply, Status> {
+        let to = request.to;
+        let request = consensus::decode_append(request).map_err(malformed)?;
+        let wire::Response::Append(response) = self.handle(to, wire::Request::Append(request)).await? else {
+            return Err(mismatched());
+        };
+        let Build { release, versions } = Build::own(self.context.raft.versions());
+        Ok(AppendReply {
+            outcome: consensus::encode_appended(response),
+            release,
+            cluster_versions: versions.to_proto(),
+            offers_stream: true,
+        })
+    }
+
+    /// Like [`Self::handle_append`]. The access layer has checked the certificate only when the stream was opened.
+    async fn handle_streamed_append(
+        self,
+        caller_id: Arc<str>,
+        request: Result<AppendRequest, Status>,
+    ) -> Result<AppendReply, Status> {
+        if self.context.channels.revocations().contains(&caller_id) {
+            return Err(Status::unauthenticated("the certificate has been revoked"));
+        }
+        self.handle_append(request?).await
     }
 
     async fn forward(&self, to: u64, request: wire::Request) -> Result<Response<ForwardedReply>, Status> {
@@ -108,17 +142,25 @@ fn mismatched() -> Status {
 impl Raft for RaftService {
     async fn append(&self, request: Request<AppendRequest>) -> Result<Response<AppendReply>, Status> {
         self.watch_leader(&request);
-        let to = request.get_ref().to;
-        let request = consensus::decode_append(request.into_inner()).map_err(malformed)?;
-        let wire::Response::Append(response) = self.handle(to, wire::Request::Append(request)).await? else {
-            return Err(mismatched());
-        };
-        let Build { release, versions } = Build::own(self.context.raft.versions());
-        Ok(Response::new(AppendReply {
-            outcome: consensus::encode_appended(response),
-            release,
-            cluster_versions: versions.to_proto(),
-        }))
+        self.handle_append(request.into_inner()).await.map(Response::new)
+    }
+
+    type StreamAppendsStream = BoxStream<'static, Result<AppendReply, Status>>;
+
+    async fn stream_appends(
+        &self,
+        request: Request<Streaming<AppendRequest>>,
+    ) -> Result<Response<Self::StreamAppendsStream>, Status> {
+        self.watch_leader(&request);
+        let caller_id: Arc<str> = require(&request, &[Role::Server])?.id.as_str().into();
+        let service = self.clone();
+        // Without topics, it reports only that this server stops.
+        let mut follower = Follower::new(&self.context, &[]);
+        let stopped = async move { while follower.changed().await.is_ok() {} };
+        let ended = tokio::time::timeout(APPEND_STREAM_AGE_MAX, stopped);
+        let requests = request.into_inner().take_until(when_woken(ended));
+        let replies = requests.then(move |request| service.clone().handle_streamed_append(caller_id.clone(), request));
+        Ok(Response::new(replies.boxed()))
     }
 
     async fn vote(&self, request: Request<VoteRequest>) -> Result<Response<VoteReply>, Status> {

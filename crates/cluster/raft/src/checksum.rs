@@ -12,10 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use gantry_env::{Env, System};
 use gantry_model::DurationMs;
-use gantry_state::{Change, Key, Object, State};
+use gantry_state::{Change, Key, Object, State, StoredForm};
 use siphasher::sip::SipHasher13;
-
-use crate::codec::append;
 
 /// Room for an encoded replica, the most common object, so that its buffer never grows.
 const BUFFER_BYTES: usize = 1024;
@@ -41,7 +39,8 @@ pub struct Checksum {
 pub fn object_hash(object: &Object, modified: u64) -> io::Result<u64> {
     let mut bytes = Vec::with_capacity(BUFFER_BYTES);
     bytes.extend_from_slice(&modified.to_le_bytes());
-    Ok(SipHasher13::new().hash(&append(bytes, object)?))
+    object.append_to(&mut bytes)?;
+    Ok(SipHasher13::new().hash(&bytes))
 }
 
 /// Keeps the last checksum, and the changes since.

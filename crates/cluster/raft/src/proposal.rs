@@ -6,11 +6,11 @@
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
-use gantry_state::Transaction;
+use gantry_state::{StoredForm, Transaction};
 use serde::de::{Deserializer, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::codec::{decode, encode};
+use crate::codec::decode;
 
 /// A transaction together with its encoded form.
 #[derive(Clone)]
@@ -27,7 +27,8 @@ struct Encoded {
 impl Proposal {
     /// Encodes a transaction.
     pub(crate) fn new(transaction: Transaction) -> std::io::Result<Self> {
-        let bytes = encode(&transaction)?;
+        let mut bytes = Vec::new();
+        transaction.append_to(&mut bytes)?;
         Ok(Self::from_parts(transaction, bytes))
     }
 
@@ -116,6 +117,7 @@ impl<'de> Visitor<'de> for TransactionBytes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::codec::encode;
     use gantry_model::event::EventKind;
     use gantry_model::{ObjectRef, Timestamp};
     use gantry_state::{NewEvent, Op};

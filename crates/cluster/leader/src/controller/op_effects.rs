@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use gantry_model::{ReplicaId, ServiceId};
 use gantry_reconcile::{ServicePlan, is_limit};
-use gantry_state::{Key, Object, Op, Precondition, State};
+use gantry_state::{Key, Object, Op, Precondition, State, StoredForm};
 
 /// Returns the service whose record the operation writes, if any.
 pub fn service_record(op: &Op) -> Option<ServiceId> {
@@ -70,10 +70,7 @@ pub fn estimated_size(op: &Op) -> usize {
             1536 + volumes + 192 * (manifest.blobs.len() + manifest.manifests.len())
         }
         Op::Record(event) => 384 + event.message.len(),
-        Op::Audit(record) => serde_json::to_vec(record).map_or(0, |json| json.len()),
-        Op::Put(object) => serde_json::to_vec(object).map_or(0, |json| json.len()),
-        Op::SetMetadata { metadata, .. } => 384 + serde_json::to_vec(metadata).map_or(0, |json| json.len()),
-        Op::Prepare { preparation, .. } => 384 + serde_json::to_vec(preparation).map_or(0, |json| json.len()),
+        Op::Audit(_) | Op::Put(_) | Op::SetMetadata { .. } | Op::Prepare { .. } => 384 + op.stored_size().unwrap_or(0),
         Op::RemoveImageLocation { digest, .. } => 384 + digest.len(),
         Op::Delete(_)
         | Op::Assign { .. }

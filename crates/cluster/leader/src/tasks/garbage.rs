@@ -8,7 +8,7 @@ use gantry_env::Env;
 use gantry_model::Uid;
 use gantry_model::object::Service;
 use gantry_model::resource::{OwnerReference, ResourceKey};
-use gantry_state::{Key, Object, State, Transaction};
+use gantry_state::{Key, Object, State, StoredForm, Transaction};
 
 use crate::admission::owners::{metadata, retain_owners, service_of_released_replica};
 use crate::admission::{TransactionBuilder, deletion, policy, resources, unchanged};
@@ -61,7 +61,7 @@ impl BatchSize {
 /// Returns the size in bytes of a transaction in the Raft log.
 #[must_use]
 pub fn encoded_size(transaction: &Transaction) -> usize {
-    rmp_serde::to_vec_named(transaction).map_or(BATCH_BYTES_MAX, |bytes| bytes.len())
+    transaction.stored_size().unwrap_or(BATCH_BYTES_MAX)
 }
 
 /// Returns a transaction that deletes objects whose owners are all gone, and removes such owners from the other objects. An

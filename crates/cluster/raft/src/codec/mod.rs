@@ -36,7 +36,7 @@ pub fn encode_into<T: Serialize>(writer: &mut dyn Write, value: &T) -> io::Resul
 }
 
 /// Like [`encode`], at the end of an existing buffer.
-pub fn append<T: Serialize>(mut bytes: Vec<u8>, value: &T) -> io::Result<Vec<u8>> {
+fn append<T: Serialize>(mut bytes: Vec<u8>, value: &T) -> io::Result<Vec<u8>> {
     rmp_serde::encode::write_named(&mut bytes, value).map_err(io::Error::other)?;
     Ok(bytes)
 }

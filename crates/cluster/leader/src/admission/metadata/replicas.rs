@@ -12,7 +12,7 @@ use gantry_model::resource::{LABEL_SERVICE, ObjectMeta};
 use gantry_model::spec::ServiceSpec;
 use gantry_model::{ApiError, ByteSize, Timestamp};
 use gantry_reconcile::{release_replica, replica_release_obstacle, selects_replica};
-use gantry_state::{Key, Op, Precondition, State, Transaction};
+use gantry_state::{Key, Op, Precondition, State, StoredForm, Transaction};
 
 use super::owners;
 use crate::admission::{Decision, unchanged};
@@ -85,7 +85,7 @@ fn check(state: &State, replica: &Replica, spec: &ServiceSpec, requested: &Repli
         let error = ApiError::conflict(object.as_str(), "was modified since it was read");
         return Err(error.hint("read it again and retry"));
     }
-    let bytes = rmp_serde::to_vec_named(requested).map_or(usize::MAX, |encoded| encoded.len());
+    let bytes = requested.stored_size().unwrap_or(usize::MAX);
     if bytes > REPLICA_METADATA_BYTES_MAX {
         return invalid(format!(
             "metadata: has {bytes} bytes besides its template; the limit is {REPLICA_METADATA_BYTES_MAX}"
@@ -179,7 +179,7 @@ fn size(metadata: &ReplicaMetadata) -> usize {
     };
     let changes = match metadata.changes.is_default() {
         true => 0,
-        false => rmp_serde::to_vec_named(&metadata.changes).map_or(0, |encoded| encoded.len()),
+        false => metadata.changes.stored_size().unwrap_or(0),
     };
     entries + record + changes + metadata.document.0.len()
 }

@@ -126,9 +126,13 @@ fn observe(metrics: &Metrics, lease: Duration) -> Leadership {
 }
 
 fn holds_lease(metrics: &Metrics, lease: Duration) -> bool {
-    let mut voters = metrics.membership_config.voter_ids();
-    let is_only_voter = voters.next() == Some(metrics.id) && voters.next().is_none();
-    is_only_voter || metrics.last_quorum_acked.is_some_and(|at| at.real_elapsed() < lease)
+    metrics.last_quorum_acked.is_some_and(|at| at.real_elapsed() < lease) || is_only_voter(metrics)
+}
+
+fn is_only_voter(metrics: &Metrics) -> bool {
+    let configs = metrics.membership_config.membership().get_joint_config();
+    let mut voters = configs.iter().flatten().peekable();
+    voters.peek().is_some() && voters.all(|voter| *voter == metrics.id)
 }
 
 pub fn address_of(metrics: &Metrics, id: u64) -> Option<String> {

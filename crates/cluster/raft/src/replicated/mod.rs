@@ -17,17 +17,17 @@ use std::time::Duration;
 
 use gantry_model::version::VersionRange;
 use gantry_state::State;
-use openraft::Raft;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{InitializeError, RaftError};
+use openraft::{ConfigError, Raft};
 use tokio::sync::{Mutex, mpsc, watch};
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::feed::{ChangeFeed, Feed};
 use crate::keyring::Keyring;
 use crate::leadership::{Leadership, follow, pace};
 use crate::log_cache::LogCache;
-use crate::log_store::{CloseHandle, Counters, Database, DiskStats, OpenedLog};
+use crate::log_store::{CloseHandle, Counters, Database, DiskStats, LogStore, OpenedLog};
 use crate::machine::StateMachine;
 use crate::members::Members;
 use crate::network::Network;
@@ -126,8 +126,7 @@ impl Replicated {
         let runtime = Runtime::start().map_err(|error| OpenError::Raft(error.to_string()))?;
         let cache = store.cache();
         let database = Arc::downgrade(&store.dir_lock());
-        let starting = Raft::new(options.id.0, Arc::new(config), network, store, machine);
-        let started = runtime.handle().spawn(starting).await;
+        let started = start_core(&runtime, options.id.0, config, network, store, machine).await;
         let raft = match started.map_err(|error| error.to_string()) {
             Ok(Ok(raft)) => raft,
             Ok(Err(error)) => {
@@ -137,10 +136,7 @@ impl Replicated {
             Err(error) => return Err(OpenError::Raft(error)),
         };
         let (published, leadership) = watch::channel(Leadership::default());
-        runtime.handle().spawn(follow(raft.metrics(), published));
-        runtime.handle().spawn(pace(raft.clone(), options.heartbeat_ms));
-        let (writes, queued) = mpsc::channel(WRITES_MAX);
-        runtime.handle().spawn(write_batcher::run(raft.clone(), queued));
+        let writes = start_tasks(&runtime, &raft, published, options.heartbeat_ms);
         let inner = Inner {
             options,
             raft,
@@ -328,6 +324,33 @@ impl Replicated {
             tracing::warn!("the log is still in use after stopping");
         }
     }
+}
+
+/// Starts openraft. An `async` function is compiled in every crate that awaits it, and all of openraft with it, so this one is not.
+fn start_core(
+    runtime: &Runtime,
+    id: u64,
+    config: openraft::Config,
+    network: Network,
+    store: LogStore,
+    machine: StateMachine,
+) -> JoinHandle<Result<Raft<TypeConfig, StateMachine>, RaftError<TypeConfig, ConfigError>>> {
+    let starting = Raft::new(id, Arc::new(config), network, store, machine);
+    runtime.handle().spawn(starting)
+}
+
+/// Starts the tasks that run until Raft stops, and returns the queue of writes.
+fn start_tasks(
+    runtime: &Runtime,
+    raft: &Raft<TypeConfig, StateMachine>,
+    leadership: watch::Sender<Leadership>,
+    heartbeat_ms: u64,
+) -> mpsc::Sender<Write> {
+    runtime.handle().spawn(follow(raft.metrics(), leadership));
+    runtime.handle().spawn(pace(raft.clone(), heartbeat_ms));
+    let (writes, queued) = mpsc::channel(WRITES_MAX);
+    runtime.handle().spawn(write_batcher::run(raft.clone(), queued));
+    writes
 }
 
 impl Inner {

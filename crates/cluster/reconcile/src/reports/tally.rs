@@ -6,7 +6,6 @@ use gantry_model::object::{Replica, ReplicaCounts, Rollout, Service, Slot};
 use gantry_model::phase::{Desired, Phase};
 use gantry_state::State;
 
-use crate::plan::DesiredSlots;
 use crate::requirements::desired;
 use crate::requirements::revisions::ignores_revisions;
 
@@ -68,11 +67,14 @@ impl<'a> Tally<'a> {
         }
         let replicas = std::mem::take(&mut tally.replicas);
         replicas.iter().for_each(|replica| tally.add(service, replica));
-        let filled = count_slots(&replicas, &wanted, &|replica| fills_slot(service, replica));
-        let filled_current = count_slots(&replicas, &wanted, &|replica| {
+        let mut in_desired_slots = replicas.clone();
+        in_desired_slots.retain(|replica| wanted.slots.contains(&replica.slot));
+        in_desired_slots.sort_unstable_by_key(|replica| replica.slot);
+        let filled = count_slots(&in_desired_slots, &|replica| fills_slot(service, replica));
+        let filled_current = count_slots(&in_desired_slots, &|replica| {
             counts_as_current(service, replica) && fills_slot(service, replica)
         });
-        let finished = count_slots(&replicas, &wanted, &|replica| {
+        let finished = count_slots(&in_desired_slots, &|replica| {
             counts_as_current(service, replica)
                 && (fills_slot(service, replica) || tally.has_completed(service, replica))
         });
@@ -219,13 +221,14 @@ fn fills_slot(service: &Service, replica: &Replica) -> bool {
     }
 }
 
-/// Counts the desired slots that have a replica for which `is_counted` holds.
-fn count_slots(replicas: &[&Replica], wanted: &DesiredSlots, is_counted: &dyn Fn(&Replica) -> bool) -> u32 {
-    let counted = replicas.iter().filter(|replica| is_counted(replica));
-    let mut slots: Vec<Slot> = counted.map(|replica| replica.slot).collect();
-    slots.sort_unstable();
-    slots.dedup();
-    count(slots.iter().filter(|slot| wanted.slots.contains(*slot)).count())
+/// Counts the slots that have a replica for which `is_counted` holds. The replicas are sorted by slot.
+fn count_slots(replicas: &[&Replica], is_counted: &dyn Fn(&Replica) -> bool) -> u32 {
+    let slots = replicas.chunk_by(|left, right| left.slot == right.slot);
+    count(
+        slots
+            .filter(|slot| slot.iter().any(|replica| is_counted(replica)))
+            .count(),
+    )
 }
 
 fn count(slots: usize) -> u32 {

@@ -54,6 +54,9 @@ fn loss(builder: &PlanBuilder<'_>, replica: &Replica) -> Option<StopReason> {
 /// Stops a replica that cannot move if a taint evicts it now, and returns the reason.
 fn evict_tainted(builder: &mut PlanBuilder<'_>, replica: &Replica) -> Option<StopReason> {
     let node = builder.view.state.node(replica.node.filter(|_| replica.is_active())?)?;
+    if node.metadata.tainted_at.is_empty() {
+        return None;
+    }
     let spec = &*builder.effective_spec(replica);
     let (due, reason) = taint_eviction(builder.view, node, spec, replica)?;
     if due > builder.view.now {

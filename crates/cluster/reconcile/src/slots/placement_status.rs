@@ -46,7 +46,8 @@ pub(crate) fn node_placement_status(builder: &PlanBuilder<'_>, replica: &Replica
         let message = format!("node {} is down", node.name);
         return PlacementStatus::Unreachable(StopReason::new(StopCause::NodeDown, message));
     }
-    if let Some(reason) = volumes::moved_away(builder.view.state, replica, &builder.effective_spec(replica)) {
+    let spec = &*builder.effective_spec(replica);
+    if let Some(reason) = volumes::moved_away(builder.view.state, replica, spec) {
         return PlacementStatus::MustMigrate(reason.into());
     }
     if let Some((_, reason)) = device_eviction(builder, replica).filter(|(due, _)| *due <= builder.view.now) {
@@ -67,7 +68,6 @@ pub(crate) fn node_placement_status(builder: &PlanBuilder<'_>, replica: &Replica
         let message = format!("node {} cannot write to its disk: {cause}", node.name);
         return PlacementStatus::MustMigrate(StopReason::new(StopCause::Evicted, message));
     }
-    let spec = &*builder.effective_spec(replica);
     if node.is_shutting_down() && can_run_elsewhere(builder, replica, spec) {
         return PlacementStatus::MustMigrate(format!("node {} is shutting down", node.name).into());
     }
@@ -200,13 +200,9 @@ pub(crate) fn may_still_run(view: &View<'_>, replica: &Replica) -> bool {
     known && replica.holds_resources()
 }
 
-/// Whether an operator has asserted that the replica's machine is off, and another node could run its successor.
-fn is_out_of_service(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
-    let node = replica.node.and_then(|node| builder.view.state.node(node));
-    node.is_some_and(Node::is_out_of_service)
-        && replica.holds_resources()
-        && replica.slot.index().is_some()
-        && !builder.is_pinned(replica.slot, replica.revision)
+/// Whether another node could run the replica's successor, once an operator has asserted that its machine is off.
+fn can_be_replaced(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
+    replica.holds_resources() && replica.slot.index().is_some() && !builder.is_pinned(replica.slot, replica.revision)
 }
 
 /// Marks the replicas on nodes that are removed or out of service as lost. Returns whether there were any.
@@ -214,10 +210,11 @@ pub(crate) fn mark_lost(builder: &mut PlanBuilder<'_>) -> bool {
     let mut any = false;
     for replica in builder.replicas() {
         let Some(node) = replica.node else { continue };
-        if builder.view.state.node(node).is_none() && !replica.observed.phase.is_terminal() {
+        let record = builder.view.state.node(node);
+        if record.is_none() && !replica.observed.phase.is_terminal() {
             builder.mark_lost(replica, format!("node {node} was removed from the cluster"));
             any = true;
-        } else if is_out_of_service(builder, replica) {
+        } else if record.is_some_and(Node::is_out_of_service) && can_be_replaced(builder, replica) {
             // The node may return before this is committed.
             builder.require_unchanged(Key::Node(node));
             let message = format!("node {} is out of service", builder.view.state.node_name(node));

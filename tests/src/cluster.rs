@@ -367,23 +367,14 @@ impl Cluster {
     #[must_use]
     pub fn command(&self, host: &str, arguments: &[&str]) -> std::process::Command {
         let mut command = self.lab.command(host);
-        let context = format!("GANTRY_CONTEXT={}", self.context().display());
         let clock = self
             .lab
             .clock_wrapper(host)
             .filter(|_| self.commands_use_host_clock.load(Ordering::Relaxed));
         command
-            .args([
-                "timeout",
-                "--foreground",
-                "-k",
-                "1",
-                COMMAND_SECONDS_MAX,
-                "env",
-                "-u",
-                "GANTRY_SERVER",
-                &context,
-            ])
+            .env_remove("GANTRY_SERVER")
+            .env("GANTRY_CONTEXT", self.context())
+            .args(["timeout", "--foreground", "-k", "1", COMMAND_SECONDS_MAX])
             .args(clock)
             .arg(self.program())
             .args(arguments);

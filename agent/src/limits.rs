@@ -124,6 +124,8 @@ pub const LINGER_MAX: DurationMs = DurationMs(2_000);
 pub const POLL_INTERVAL_FIRST: DurationMs = DurationMs(2);
 /// Interval for checking whether a started program without a health check accepts connections.
 pub const LISTEN_POLL_INTERVAL: DurationMs = DurationMs(20);
+/// The same interval between the failing health checks of a starting program.
+pub const CHECKED_PORT_POLL_INTERVAL: DurationMs = DurationMs(100);
 /// The same interval after the program has been assumed ready without listening.
 pub const LISTEN_POLL_INTERVAL_SLOW: DurationMs = DurationMs(2_000);
 /// Delay before a worker re-reads the container state after a crashed operation.

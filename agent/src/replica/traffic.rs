@@ -4,14 +4,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use gantry_datapath::{Connections, ListeningPorts};
-use gantry_lifecycle::{ANY_PORT, LISTEN_TIMEOUT, ListenPhase, PortWarning, list_ports};
+use gantry_lifecycle::{ANY_PORT, Event, LISTEN_TIMEOUT, ListenPhase, PortWait, PortWarning, list_ports};
 use gantry_model::assignment::{FrontendAssignment, ReplicaAssignment};
 use gantry_model::phase::StateReason;
 use gantry_model::spec::{EndpointMode, Protocol, QUEUE_TIMEOUT, ServiceSpec};
 use gantry_model::{DurationMs, ReplicaId};
 
 use crate::limits::{
-    CONNECTIONS_POLL_INTERVAL, LINGER_MAX, LISTEN_POLL_INTERVAL, LISTEN_POLL_INTERVAL_SLOW, POLL_INTERVAL_FIRST,
+    CHECKED_PORT_POLL_INTERVAL, CONNECTIONS_POLL_INTERVAL, LINGER_MAX, LISTEN_POLL_INTERVAL, LISTEN_POLL_INTERVAL_SLOW,
+    POLL_INTERVAL_FIRST,
 };
 use crate::node::cluster_view::ClusterView;
 use crate::node::context::Shared;
@@ -101,6 +102,23 @@ pub(super) async fn wait_listening(
         }
         back_off(&mut pause, interval).await;
     }
+}
+
+/// Returns the event for another listening port; `None` if there is none by the deadline, or the replica has no network of its own.
+pub(super) async fn await_port(shared: Arc<Shared>, id: ReplicaId, wait: PortWait) -> Option<Event> {
+    let polling = async {
+        loop {
+            // The health check runs on its own schedule too, so a failure only delays it.
+            let listening = shared.drivers.network.listening(id).await.ok()??;
+            let open_ports = listening.reachable.len() + listening.loopback.len();
+            if open_ports > wait.open_ports {
+                return Some(wait.opened(open_ports));
+            }
+            tokio::time::sleep(CHECKED_PORT_POLL_INTERVAL.to_std()).await;
+        }
+    };
+    let timeout = wait.until.since(shared.clock.now());
+    tokio::time::timeout(timeout.to_std(), polling).await.ok()?
 }
 
 /// Sleeps for `pause`, and doubles it up to `longest`.

@@ -523,6 +523,7 @@ impl Worker {
                 self.operate(index, attempt, operation);
             }
             Action::WatchPorts(attempt, phase) => self.watch_ports(attempt, phase),
+            Action::AwaitPort(wait) => drop(self.spawn(traffic::await_port(self.shared.clone(), self.id(), wait))),
             Action::Drain(until) => self.begin_drain(until),
             Action::Release => self.release(),
             Action::Remove => self.remove(),

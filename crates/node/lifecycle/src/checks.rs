@@ -79,6 +79,9 @@ pub(crate) struct Checks {
     health: HealthState,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     probes: Vec<ProbeState>,
+    /// How many ports the replica was last seen to listen on, while the health check had yet to pass.
+    #[serde(skip)]
+    open_ports: usize,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,6 +126,7 @@ impl Checks {
             health: HealthState::new(health_check.as_ref(), started_at),
             health_check,
             probes: probes.into_iter().filter_map(state).collect(),
+            open_ports: 0,
         }
     }
 
@@ -188,6 +192,21 @@ impl Checks {
         probes.chain(self.health.next_at()).min()
     }
 
+    /// Returns the number of open ports that is known, and until when another one would bring the health check forward.
+    pub(crate) fn port_wait(&self) -> Option<(usize, Timestamp)> {
+        let until = self
+            .health
+            .next_at()
+            .filter(|_| self.health.status() == Health::Starting)?;
+        Some((self.open_ports, until))
+    }
+
+    /// See [`HealthState::on_port_opened`].
+    pub(crate) fn on_port_opened(&mut self, open_ports: usize, now: Timestamp) {
+        self.open_ports = open_ports;
+        self.health.on_port_opened(now);
+    }
+
     /// Begins the checks that are due.
     pub(crate) fn begin_due(&mut self, now: Timestamp) -> Vec<Check> {
         let mut due = Vec::new();
@@ -211,6 +230,7 @@ impl Checks {
         if let Some(check) = &self.health_check {
             self.health.resume(check, now);
         }
+        self.open_ports = 0;
         for probe in &mut self.probes {
             probe.is_in_progress = false;
             probe.next_at = probe
@@ -228,7 +248,7 @@ impl Checks {
         let failed = |times: u32| Verdict::Failed(describe(&format!("failed {}", plural(times, "time"))));
         if let (CheckKind::Health, Some(check)) = (kind, &self.health_check) {
             // Early checks usually run before the program is up.
-            let is_significant = !HealthState::is_early(check, self.started_at, now);
+            let is_significant = !HealthState::is_early(check, self.started_at, now) && !self.health.is_extra();
             let status = self.health.record_result(check, is_success, self.started_at, now);
             // The container may keep running, and every new status is a write to the cluster's log.
             let streak = self.health.failures_in_row();

@@ -149,6 +149,7 @@ impl ContainerMachine {
             | ContainerEvent::Exiting { attempt }
             | ContainerEvent::Exited { attempt, .. }
             | ContainerEvent::Checked { attempt, .. }
+            | ContainerEvent::PortOpened { attempt, .. }
             | ContainerEvent::HooksFinished { attempt, .. }
                 if attempt != self.attempt => {}
             ContainerEvent::Started { pid, at, .. } if self.stage == Stage::Starting => {
@@ -161,6 +162,7 @@ impl ContainerMachine {
             ContainerEvent::Exiting { .. } => self.is_exiting |= self.is_running(),
             ContainerEvent::Exited { exit, .. } => self.on_exited(exit, policy, now),
             ContainerEvent::Checked { kind, result, .. } => actions.extend(self.on_checked(kind, &result, policy, now)),
+            ContainerEvent::PortOpened { open_ports, .. } => self.checks.on_port_opened(open_ports, now),
             ContainerEvent::HooksFinished { kind, error, .. } => {
                 actions.extend(self.on_hooks_finished(kind, error, policy, now));
             }
@@ -324,6 +326,11 @@ impl ContainerMachine {
     #[must_use]
     pub fn failing_streak(&self) -> u32 {
         self.checks.failing_streak()
+    }
+
+    /// See [`Checks::port_wait`].
+    pub(crate) fn port_wait(&self) -> Option<(usize, Timestamp)> {
+        self.checks.port_wait().filter(|_| self.is_running())
     }
 
     /// Returns why the container is not ready, if something has failed or it has ended.

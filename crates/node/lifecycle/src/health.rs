@@ -6,6 +6,7 @@
 //!
 //! Unlike Docker, early checks run at increasing intervals before the first regular check. Their failures never count.
 //! A success marks the replica ready seconds before Docker's first check would run, which speeds up rollouts.
+//! For the same reason, a few extra checks follow when a starting container opens a port. They neither count nor move the others.
 
 use gantry_model::phase::Health;
 use gantry_model::spec::HealthCheck;
@@ -14,6 +15,9 @@ use serde::{Deserialize, Serialize};
 
 /// Delay before the first early check. Doubles for each subsequent one.
 const EARLY_PROBE_DELAY: DurationMs = DurationMs(100);
+
+/// The longest delay between two extra checks. A program that needs longer after opening its port is left to the other checks.
+const EXTRA_PROBE_DELAY_MAX: DurationMs = DurationMs(1_600);
 
 /// The health state of a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +31,26 @@ pub struct HealthState {
     probe_begun_at: Option<Timestamp>,
     next_at: Timestamp,
     early_delay: DurationMs,
+    #[serde(skip)]
+    extra: Option<ExtraCheck>,
+}
+
+/// The next check that follows the opening of a port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct ExtraCheck {
+    at: Timestamp,
+    /// The delay before the one after it.
+    delay: DurationMs,
+}
+
+impl ExtraCheck {
+    /// Returns the check that follows a failure at `now`.
+    fn next(self, now: Timestamp) -> Option<Self> {
+        (self.delay <= EXTRA_PROBE_DELAY_MAX).then(|| Self {
+            at: now.after(self.delay),
+            delay: self.delay.doubled(1),
+        })
+    }
 }
 
 impl HealthState {
@@ -71,7 +95,24 @@ impl HealthState {
     #[must_use]
     pub fn next_at(&self) -> Option<Timestamp> {
         let is_idle = self.probe_begun_at.is_none();
-        (is_idle && self.status != Health::None).then_some(self.next_at)
+        let at = self.extra.map_or(self.next_at, |extra| extra.at.min(self.next_at));
+        (is_idle && self.status != Health::None).then_some(at)
+    }
+
+    /// Makes a check due now if the container is still starting, because it has opened a port.
+    pub fn on_port_opened(&mut self, now: Timestamp) {
+        if self.status == Health::Starting {
+            self.extra = Some(ExtraCheck {
+                at: now,
+                delay: EARLY_PROBE_DELAY,
+            });
+        }
+    }
+
+    /// Returns whether the check in progress is an extra one.
+    #[must_use]
+    pub fn is_extra(&self) -> bool {
+        self.extra.is_some() && self.probe_begun_at.is_some_and(|at| at < self.next_at)
     }
 
     /// Returns whether `at` is before the first regular check.
@@ -88,6 +129,7 @@ impl HealthState {
     /// Discards a check lost in an agent restart and schedules the next one soon, even if the clock has changed.
     pub fn resume(&mut self, check: &HealthCheck, now: Timestamp) {
         self.probe_begun_at = None;
+        self.extra = None;
         self.next_at = self.next_at.min(now.after(check.interval));
     }
 
@@ -99,9 +141,14 @@ impl HealthState {
         started_at: Timestamp,
         now: Timestamp,
     ) -> Health {
+        let is_extra = self.is_extra();
         let Some(begun_at) = self.probe_begun_at.take() else {
             return self.status;
         };
+        self.extra = self.extra.filter(|_| !healthy).and_then(|extra| extra.next(now));
+        if is_extra && !healthy {
+            return self.status;
+        }
         let first_regular_at = started_at.after(first_interval(check));
         if healthy {
             self.status = Health::Healthy;

@@ -26,8 +26,8 @@ pub use container::{
 };
 pub use policy::{ContainerPolicy, Member, Policy, Role};
 pub use replica::{
-    ANY_PORT, Action, Event, LISTEN_TIMEOUT, ListenPhase, Machine, PortWarning, REMOVE_RETRY, Size, State, Termination,
-    list_ports,
+    ANY_PORT, Action, Event, LISTEN_TIMEOUT, ListenPhase, Machine, PortWait, PortWarning, REMOVE_RETRY, Size, State,
+    Termination, list_ports,
 };
 pub use restart::BACKOFF_RESET_AFTER;
 pub use set::{AssignmentSet, Delta, DeltaMismatch, Update};

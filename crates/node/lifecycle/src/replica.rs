@@ -25,12 +25,13 @@ use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::{DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use crate::checks::CheckKind;
 use crate::container::{ContainerEvent, ContainerMachine, Ending, RecoveredContainer, Stage, StopCause, StopOptions};
 use crate::policy::{Member, Policy, Role};
 use shutdown::Shutdown;
 use traffic::{Drain, Listening};
 
-pub use event::{Action, Event, ListenPhase, PortWarning, Size};
+pub use event::{Action, Event, ListenPhase, PortWait, PortWarning, Size};
 pub use traffic::{ANY_PORT, LISTEN_TIMEOUT, list_ports};
 
 /// Delay before a failed removal is retried.
@@ -448,8 +449,23 @@ impl Machine {
         let policy = &self.policy.members[index].policy;
         let was_running = container.is_running();
         let is_recovery = matches!(event, ContainerEvent::Recovered(_));
+        let is_health_result = matches!(
+            event,
+            ContainerEvent::Checked {
+                kind: CheckKind::Health,
+                ..
+            }
+        );
         let actions = container.step(event, policy, now).into_iter();
         let mut actions: Vec<Action> = actions.map(|action| Action::Container(index, action)).collect();
+        if is_health_result && let Some((open_ports, until)) = container.port_wait() {
+            actions.push(Action::AwaitPort(PortWait {
+                container: index,
+                attempt: container.attempt(),
+                open_ports,
+                until,
+            }));
+        }
         if container.is_running() && (is_recovery || !was_running) && self.first_main() == Some(index) {
             actions.extend(self.watch_ports(was_running));
         }

@@ -139,6 +139,13 @@ pub enum ContainerEvent {
         /// The result; exit code 0 is a success.
         result: HealthResult,
     },
+    /// The replica listens on more ports than before.
+    PortOpened {
+        /// The start attempt.
+        attempt: Attempt,
+        /// The number of its listening TCP ports.
+        open_ports: usize,
+    },
     /// The hooks of one kind have run.
     HooksFinished {
         /// The start attempt.

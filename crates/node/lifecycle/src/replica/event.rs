@@ -85,6 +85,8 @@ pub enum Action {
     Container(usize, ContainerAction),
     /// Wait until the replica listens on its ports or there is a new warning. Cancels the previous such action.
     WatchPorts(Attempt, ListenPhase),
+    /// Wait for another listening port, which is a sign that a container's health check would now pass.
+    AwaitPort(PortWait),
     /// Wait until no connections are active, at most until this time.
     Drain(Timestamp),
     /// Cancel all operations in progress, kill remaining processes, and release the network and rootfs. Logs are kept.
@@ -95,6 +97,28 @@ pub enum Action {
     Forget,
     /// Report the status to the leader.
     Report(Observed),
+}
+
+/// A wait that ends with [`ContainerEvent::PortOpened`], or without an event at its deadline.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PortWait {
+    /// The index of the container in [`crate::Policy::members`].
+    pub container: usize,
+    /// The run of the container.
+    pub attempt: Attempt,
+    /// The wait is for more listening TCP ports than this, including those on loopback.
+    pub open_ports: usize,
+    /// When the next health check is due anyway.
+    pub until: Timestamp,
+}
+
+impl PortWait {
+    /// Returns the event for this many listening ports.
+    #[must_use]
+    pub const fn opened(self, open_ports: usize) -> Event {
+        let attempt = self.attempt;
+        Event::Container(self.container, ContainerEvent::PortOpened { attempt, open_ports })
+    }
 }
 
 /// The phase of waiting for a program to listen on its published ports.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 
 use gantry_lifecycle::{
-    Action, CheckKind, ContainerEvent, ContainerPolicy, Event, Failure, KILL_AGAIN, Machine, Policy,
+    Action, CheckKind, ContainerEvent, ContainerPolicy, Event, Failure, KILL_AGAIN, Machine, Policy, PortWait,
     RecoveredContainer, Role, Stage,
 };
 use gantry_model::phase::{Desired, Exit, Health, Phase};
@@ -608,4 +608,56 @@ fn lost_lease_stops_the_replica_permanently() {
     fixture.step(Event::Desired(Desired::Run));
     assert_eq!(fixture.phase(), Phase::Stopped);
     assert_eq!(fixture.message(), "exit code 0, because the node lost its lease");
+}
+
+impl Fixture {
+    /// Returns the wait for a port that the last step has started.
+    fn port_wait(&self) -> Option<PortWait> {
+        self.log.iter().find_map(|action| match action {
+            Action::AwaitPort(wait) => Some(*wait),
+            _ => None,
+        })
+    }
+
+    /// Fails the next health check, and returns its time since the start.
+    fn fail_next_check(&mut self) -> u64 {
+        self.wake();
+        self.probe(false);
+        self.now.0 - 1_000
+    }
+}
+
+fn with_check_every_30_seconds() -> ContainerPolicy {
+    ContainerPolicy {
+        health: Some(HealthCheck::with_defaults(HealthTest::Shell("true".into()))),
+        ..policy()
+    }
+}
+
+#[test]
+fn a_check_runs_as_soon_as_a_port_opens() {
+    let mut fixture = Fixture::running(with_check_every_30_seconds());
+    while fixture.fail_next_check() < 6_300 {}
+    let wait = fixture.port_wait().expect("it waits for a port");
+    assert_eq!((wait.open_ports, wait.until), (0, Timestamp(13_700)));
+    fixture.now = Timestamp(8_000);
+    fixture.step(wait.opened(1));
+    fixture.wake();
+    fixture.probe(true);
+    assert_eq!(fixture.machine.observed().ready_since.get(), Some(Timestamp(8_000)));
+    assert_eq!(fixture.port_wait(), None);
+    assert_eq!(fixture.machine.wake_at(), Some(Timestamp(38_000)));
+}
+
+#[test]
+fn the_checks_after_a_port_has_opened_neither_count_nor_move_the_regular_ones() {
+    let mut fixture = Fixture::running(with_check_every_30_seconds());
+    while fixture.fail_next_check() < 30_000 {}
+    let wait = fixture.port_wait().expect("it waits for a port");
+    fixture.now = Timestamp(41_000);
+    fixture.step(wait.opened(1));
+    let times = Vec::from_iter((0..7).map(|_| fixture.fail_next_check()));
+    assert_eq!(times, [40_000, 40_100, 40_300, 40_700, 41_500, 43_100, 60_000]);
+    assert_eq!(fixture.machine.observed().health, Health::Starting);
+    assert_eq!(fixture.port_wait().map(|wait| wait.open_ports), Some(1));
 }

@@ -70,7 +70,7 @@ pub fn letter(action: &Action) -> Option<char> {
         Action::Release => Some('L'),
         Action::Remove => Some('M'),
         Action::Forget => Some('F'),
-        Action::Report(_) => None,
+        Action::Report(_) | Action::AwaitPort(_) => None,
     }
 }
 

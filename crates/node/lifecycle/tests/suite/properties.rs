@@ -294,6 +294,8 @@ impl Checker {
         let (index, action) = match action {
             Action::Container(index, action) => (index, action),
             Action::WatchPorts(attempt, _) => return Some(Event::Listening { attempt, warning: None }),
+            // A program opens one port.
+            Action::AwaitPort(wait) => return (wait.open_ports == 0).then(|| wait.opened(1)),
             Action::Drain(_) => return Some(Event::Drained),
             Action::Release => return Some(Event::Released),
             Action::Remove => return Some(Event::Removed),

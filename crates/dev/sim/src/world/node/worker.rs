@@ -112,6 +112,11 @@ impl World {
                 let listening = LifecycleEvent::Listening { attempt, warning: None };
                 self.wait_background(node, id, short, WorkerEvent::Lifecycle(listening));
             }
+            // A program opens one port.
+            Action::AwaitPort(wait) if wait.open_ports == 0 => {
+                self.wait_background(node, id, short, WorkerEvent::Lifecycle(wait.opened(1)));
+            }
+            Action::AwaitPort(_) => {}
             Action::Drain(_) => {
                 self.wait_background(node, id, 20 * short, WorkerEvent::Lifecycle(LifecycleEvent::Drained))
             }

@@ -233,18 +233,22 @@ fn advance(
         true => stage::over_quota(builder, &rollout, config, &progress),
         false => Vec::new(),
     };
+    let grows_old_revision = adds_capacity_from_old_revision(builder, &rollout);
     if rollout != *stored {
         builder.edit_service().rollout = Some(Box::new(rollout));
     }
+    let old_goal = Goal {
+        revision: from,
+        replacing: None,
+    };
     let mut goals = Vec::with_capacity(progress.len());
     for (slot, progress) in progress {
         let goal = match progress {
             SlotProgress::Waiting { .. } if !selected.contains(&slot) => keep(builder, slot, stored),
             SlotProgress::InFlight if surplus.contains(&slot) => keep(builder, slot, stored),
-            SlotProgress::Fresh | SlotProgress::InFlight if beyond.contains(&slot) => Goal {
-                revision: from,
-                replacing: None,
-            },
+            // The old revision of a global service may not fit the node of a new slot.
+            SlotProgress::Fresh if grows_old_revision && slot.index().is_some() => old_goal,
+            SlotProgress::Fresh | SlotProgress::InFlight if beyond.contains(&slot) => old_goal,
             SlotProgress::Waiting { .. }
             | SlotProgress::Fresh
             | SlotProgress::InFlight
@@ -257,6 +261,19 @@ fn advance(
         goals.push((slot, goal));
     }
     goals
+}
+
+/// Whether slots that are added now get the old revision, which serves, because the first batch has yet to prove the new one. Slots that
+/// come with the update itself are that first batch.
+fn adds_capacity_from_old_revision(builder: &PlanBuilder<'_>, rollout: &Rollout) -> bool {
+    let is_unproven =
+        rollout.kind == RolloutKind::Update && !rollout.first_batch_verified && rollout.from != rollout.to;
+    let mut old = builder.replicas().filter(|replica| replica.revision == rollout.from);
+    is_unproven
+        && has_begun(builder, rollout)
+        && builder.is_runnable(rollout.from)
+        && old.any(|replica| budget::serves(builder.view.state, replica))
+        && overlap::can_overlap(builder)
 }
 
 /// Returns the in-flight slots in excess of one batch, as when a node that was unreachable during its slot's batch

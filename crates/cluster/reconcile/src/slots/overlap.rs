@@ -33,7 +33,7 @@ pub(crate) fn order(builder: &PlanBuilder<'_>, config: &UpdateConfig, slots: usi
 }
 
 /// Whether new replicas can run beside all outgoing ones, which share no data, writable layer or host port with them.
-fn can_overlap(builder: &PlanBuilder<'_>) -> bool {
+pub(crate) fn can_overlap(builder: &PlanBuilder<'_>) -> bool {
     let service = builder.service;
     let mut outgoing = builder
         .replicas()

@@ -463,3 +463,38 @@ fn failed_first_rollout_pauses_instead_of_rolling_back() {
     assert_eq!(world.rollout(id).state, RolloutState::Paused);
     assert!(converged(&world.state, id).failed);
 }
+
+fn active_revisions(world: &World, id: ServiceId) -> Vec<u32> {
+    let active = world.state.replicas_of(id).filter(|replica| replica.is_active());
+    let mut revisions: Vec<u32> = active.map(|replica| replica.revision).collect();
+    revisions.sort_unstable();
+    revisions
+}
+
+#[test]
+fn capacity_that_is_added_before_the_new_revision_is_proven_has_the_old_one() {
+    let (mut world, _) = World::with_nodes(2);
+    let update = UpdateConfig {
+        order: UpdateOrder::StartFirst,
+        ..UpdateConfig::default()
+    };
+    let id = updated(&mut world, 2, update);
+    world.reconcile_all();
+    world.scale(id, 5);
+    world.reconcile_all();
+    assert_eq!(active_revisions(&world, id), [1, 1, 1, 1, 1, 2]);
+    world.rounds(120);
+    assert_eq!(active_revisions(&world, id), [2; 5]);
+}
+
+#[test]
+fn capacity_that_comes_with_an_update_has_the_new_revision() {
+    let (mut world, _) = World::with_nodes(2);
+    let id = world.apply_spec("web", replicated(1));
+    world.rounds(6);
+    let mut spec = replicated(3);
+    spec.restart_generation += 1;
+    world.apply_spec("web", spec);
+    world.reconcile_all();
+    assert_eq!(active_revisions(&world, id), [1, 2, 2]);
+}

@@ -23,7 +23,7 @@ use crate::reports::convergence::converged;
 use crate::requirements::{budget, depends, desired, strategy};
 use crate::rollouts::{exposure, rollout};
 use crate::scaling::sleep;
-use crate::slots::{fence, relocate};
+use crate::slots::{fence, relocate, stateful};
 use crate::storage::{copies, volumes};
 use crate::workloads::job_end;
 
@@ -158,13 +158,7 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
             }
             // Before its first replica, a service has no revision to leave.
             RolloutState::Running if rollout.from == 0 => {}
-            RolloutState::Running => {
-                diagnosis.reasons.push(format!(
-                    "rollout from revision {} to {} is running",
-                    rollout.from, rollout.to
-                ));
-                diagnosis.reasons.extend(rollout::describe_monitor_wait(service));
-            }
+            RolloutState::Running => explain_running_rollout(state, service, rollout, &mut diagnosis),
             RolloutState::Completed | RolloutState::Superseded => {}
         }
     }
@@ -294,6 +288,36 @@ fn relocations(state: &State, replicas: &[&Replica]) -> Vec<String> {
         Some(format!("{} {text}", display_name(state, replica)))
     });
     lines.take(REPLICAS_NAMED).collect()
+}
+
+/// Describes a running rollout, and the remedy if it cannot continue by itself.
+fn explain_running_rollout(state: &State, service: &Service, rollout: &Rollout, diagnosis: &mut Diagnosis) {
+    diagnosis.reasons.push(match rollout.from == rollout.to {
+        true => format!("rollout back to revision {} is running", rollout.to),
+        false => format!("rollout from revision {} to {} is running", rollout.from, rollout.to),
+    });
+    diagnosis.reasons.extend(rollout::describe_monitor_wait(service));
+    if let Some(pod) = halting_pod(state, service, rollout) {
+        let reason = format!("it replaces no pod while {pod}, of an earlier template, is not ready");
+        diagnosis.reasons.push(reason);
+        let namespace = &service.namespace;
+        diagnosis.hint = format!("if it cannot become ready, run `kubectl delete pod {pod} -n {namespace}`").into();
+    }
+}
+
+/// Returns the outdated pod that halts an ordered rollout. As in Kubernetes (kubernetes/kubernetes#67250), not even a corrected
+/// template replaces it.
+fn halting_pod(state: &State, service: &Service, rollout: &Rollout) -> Option<String> {
+    if !stateful::is_ordered(service) || strategy::engine_of(&service.spec, rollout.kind).limits().is_none() {
+        return None;
+    }
+    let mut outdated = state
+        .replicas_of(service.id)
+        .filter(|replica| replica.revision != rollout.to);
+    pod_name(
+        state,
+        outdated.find(|replica| replica.is_active() && !replica.is_ready())?,
+    )
 }
 
 /// Suggests how to go on with a paused rollout. A rollback would not undo a migration.

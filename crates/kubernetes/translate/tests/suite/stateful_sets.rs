@@ -1,6 +1,7 @@
 //! StatefulSets.
 
 use gantry_kube_objects::Json;
+use gantry_reconcile::{Target, explain};
 
 use crate::cluster::Cluster;
 
@@ -121,6 +122,22 @@ fn a_corrected_template_replaces_a_stuck_pod_only_under_parallel_or_once_that_is
         cluster.delete("Pod/db-1");
         assert_eq!(cluster.pods(), "2 v2 Ready", "{policy}");
     }
+}
+
+#[test]
+fn the_pod_that_halts_a_corrected_rollout_is_explained_with_its_remedy() {
+    let mut cluster = running("spec: {replicas: 2}");
+    cluster.set_image(DB, "broken");
+    cluster.set_image(DB, "v1");
+    let service = cluster.state().services().next().unwrap();
+    let diagnosis = explain(cluster.state(), Target::Service(service.id)).unwrap();
+    let reasons = diagnosis.reasons.join("; ");
+    assert!(
+        reasons.contains("while db-1, of an earlier template, is not ready"),
+        "{reasons}"
+    );
+    assert!(!reasons.contains("from revision 1 to 1"), "{reasons}");
+    assert!(diagnosis.hint.text.contains("kubectl delete pod db-1"), "{diagnosis:?}");
 }
 
 #[test]

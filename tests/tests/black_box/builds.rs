@@ -577,3 +577,48 @@ fn a_build_on_a_node_that_the_server_chooses_sets_the_cluster_tag() {
     let images = user.cluster.gantry(&["image", "ls"]).ok();
     assert!(images.contains("remote:v1"), "{images}");
 }
+
+#[test]
+fn a_project_keeps_its_build_when_another_moves_their_tag() {
+    let user = &User::start(1);
+    user.write("app/Dockerfile", "FROM busybox:v1\nCOPY version /\n");
+    let services = "services:\n  web: {build: ., image: acme/app, command: sleep 10000, stop_grace_period: 0s}\n";
+    let manifest = user.write("app/compose.yaml", services);
+    let compose = |project: &str, arguments: &[&str]| {
+        let output = user.gantry(&[&["compose", "-f", &manifest, "-p", project], arguments].concat());
+        assert_eq!(output.code, 0, "{output:?}");
+        output.err
+    };
+    let version_of = |service: &str| user.gantry(&["exec", "-n", "prod", service, "cat", "/version"]).ok();
+    user.write("app/version", "released");
+    compose("prod", &["up", "--wait"]);
+    user.write("app/version", "untested");
+    compose("stage", &["build"]);
+
+    let migration = "  worker: {image: acme/app, command: sleep 10000, stop_grace_period: 0s}\n";
+    user.write("app/compose.yaml", &format!("{services}{migration}"));
+    let printed = compose("prod", &["up", "--wait"]);
+    assert!(printed.contains("project stage has moved that tag"), "{printed}");
+    assert_eq!([version_of("web"), version_of("worker")], ["released", "released"]);
+
+    let printed = compose("new", &["up", "--dry-run"]);
+    assert!(
+        printed.contains("gets the build of acme/app from project stage"),
+        "{printed}"
+    );
+
+    compose("prod", &["up", "--wait", "--no-build"]);
+    assert_eq!(version_of("web"), "untested");
+    user.write("app/version", "next");
+    compose("prod", &["build"]);
+    compose("prod", &["up", "--wait"]);
+    assert_eq!(version_of("web"), "next");
+
+    // A user who moves the tag to another project's image promotes it.
+    user.write("app/version", "promoted");
+    let candidate = user.write("app/candidate.yaml", &services.replace("acme/app", "acme/app:rc"));
+    let _ = user.gantry(&["compose", "-f", &candidate, "-p", "stage", "build"]).ok();
+    let _ = user.gantry(&["image", "tag", "acme/app:rc", "acme/app"]).ok();
+    compose("prod", &["up", "--wait"]);
+    assert_eq!(version_of("web"), "promoted");
+}

@@ -28,6 +28,10 @@ use crate::workflows::build::{self, BuildJob};
 /// Prefix of a build context that refers to another service's image.
 const SERVICE_CONTEXT: &str = "service:";
 
+/// The labels of an image whose tag other projects may share: the project that has built it, and the name that it had there.
+pub(super) const LABEL_BUILT_BY: &str = "gantry.built-by";
+pub(super) const LABEL_BUILT_AS: &str = "gantry.built-as";
+
 /// How long to wait for a node to report a new image to the cluster. After that, apply reports the image as missing.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -94,7 +98,13 @@ pub fn plan(
         for (image, source) in images(application, name, source) {
             let is_new = !cluster_images.has(image);
             let (policy, reason) = decide(image, &source, cluster_images, args);
-            if let (Some(reason), Some(spec)) = (reason, source.build) {
+            if let (Some(reason), Some(mut spec)) = (reason, source.build) {
+                if is_shareable(image, application) {
+                    spec.labels
+                        .insert(LABEL_BUILT_BY.to_string(), application.namespace.to_string());
+                    spec.labels
+                        .insert(LABEL_BUILT_AS.to_string(), cluster_images.cluster_name(image));
+                }
                 let step = Step {
                     services: vec![name.clone()],
                     image: image.to_string(),
@@ -110,6 +120,12 @@ pub fn plan(
     }
     options.store(application);
     Ok(steps)
+}
+
+/// Returns whether other projects may build an image under the same name. The default name and the private ones include the project.
+pub(super) fn is_shareable(image: &str, application: &Application) -> bool {
+    let mut services = application.services.keys();
+    image_namespace(image).is_none() && !services.any(|service| image == format!("{}-{service}", application.namespace))
 }
 
 /// Makes the services name the secret of each registry that the cluster may pull from, if the manifest or the namespace

@@ -44,7 +44,7 @@ pub async fn prepare(global: &Global, manifest: Manifest, image_args: ImageArgs)
     linked_directory::warn(&client, application.namespace.as_str(), &project.directory).await;
     let known = ensure_images::localize(&client, &mut application, &mut images, image_args).await?;
     let mut steps = ensure_images::plan(&mut application, &images, &known, image_args)?;
-    if deployed_builds::keep(&client, &mut application, &images, &known, image_args).await? {
+    if deployed_builds::keep(&client, &mut application, &images, &steps, &known, image_args).await? {
         ensure_images::retain_needed(&mut steps, &application);
     }
     let mut logins = ensure_images::add_credentials(&client, &mut application, &known, image_args).await?;

@@ -17,6 +17,8 @@ use crate::image_access;
 /// If `spec` needs no new revision of `existing` apart from those pulls, it keeps the digests that `existing` runs, so that
 /// pulling the same image again changes nothing. Otherwise it is pending until they complete.
 ///
+/// A built image keeps the digest that the client has set if the namespace runs it already, because another project may share its tag.
+///
 /// # Errors
 /// Fails if a reference is malformed, or no node has an image that must not or cannot be pulled, unless the spec waits for such images.
 pub fn pin(
@@ -32,6 +34,13 @@ pub fn pin(
     for (image, digest) in spec.images_mut() {
         let image = image.as_str();
         let policy = settings.images.get(image).map(|options| options.policy);
+        if policy == Some(PullPolicy::Build)
+            && digest
+                .as_deref()
+                .is_some_and(|own| is_deployed(state, namespace, image, own))
+        {
+            continue;
+        }
         let mut earlier = existing.into_iter().flat_map(ServiceSpec::images);
         let earlier = earlier.find(|(earlier_image, _)| earlier_image.as_str() == image);
         *digest = earlier.and_then(|(_, digest)| digest.clone());
@@ -69,6 +78,12 @@ pub fn pin(
     }
     spec.image_pull = settings.into();
     Ok(pulls)
+}
+
+/// Returns whether a service of the namespace runs this build of an image, and a node still has it.
+fn is_deployed(state: &State, namespace: &Name, image: &str, digest: &str) -> bool {
+    let mut deployed = state.services_in(namespace).flat_map(|service| service.spec.images());
+    is_held(state, digest) && deployed.any(|(name, pinned)| name == image && pinned.as_deref() == Some(digest))
 }
 
 /// Only a change of the source document starts a rollout; scaling must not, even if a tag has moved.

@@ -464,6 +464,10 @@ fn resolve_images(
     if !matches!(cause, UpdateCause::Apply | UpdateCause::Image) {
         return Ok((cause == UpdateCause::Rollback).then(Vec::new));
     }
+    if cause == UpdateCause::Image {
+        // The edit starts from the stored spec, and asks for the image that the tag has now.
+        spec.images_mut().for_each(|(_, digest)| *digest = None);
+    }
     // A client names credentials only when it expects a pull.
     let secrets = &existing.spec.image_pull.secrets;
     if spec.image_pull.secrets.is_empty() && !secrets.is_empty() {

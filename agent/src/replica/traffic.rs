@@ -94,7 +94,8 @@ pub(super) async fn wait_listening(
             Ok(listening) => listen_warning(ports, &listening?),
             Err(error) => {
                 tracing::warn!(%error, replica = %id, "failed to list the replica's listening ports");
-                None
+                // A port that was closed stays so until it is seen to be open.
+                reported.clone()
             }
         };
         if warning.is_none() || (warning != reported && shared.clock.now() >= until) {

@@ -350,3 +350,62 @@ services:
         "{app:?}"
     );
 }
+
+#[test]
+fn a_version_that_never_listens_is_rolled_back_and_drops_no_request() {
+    let cluster = start(1);
+    let services = |command: &str| {
+        format!(
+            r#"
+services:
+  web:
+    <<: *base
+    command: [sh, -c, "mkdir /w; echo ok > /w/index.html; exec {command}"]
+    ports: ["8080:80"]
+    deploy: {{ update_config: {{ failure_action: rollback }} }}
+    x-gantry: {{ ingress: {{ host: "*", port: 80 }}, rollout: {{ progress_deadline: 14s }} }}
+"#
+        )
+    };
+    let _ = apply(&cluster, &services("httpd -f -h /w")).ok();
+    until("the ingress routes to the service", || {
+        let page = cluster.fetch("h2", 80)?;
+        if page == "ok" { Ok(()) } else { Err(page) }
+    });
+    let streams = [8080, 80].map(|port| stream(&format!("{}:{port}", Lab::address("h2"))));
+    assert_no_drop(&cluster, &streams, "never listens", || {
+        let error = apply(&cluster, &services("sleep 1000")).fails_with(1);
+        assert!(error.contains("is not listening on published port 80"), "{error}");
+        assert!(
+            !error.contains("port 80; web.1 is not"),
+            "the reason is repeated: {error}"
+        );
+        assert_eq!(cluster.until_ready("web", 1)[0]["revision"], 1);
+    });
+}
+
+#[test]
+fn a_health_check_runs_as_soon_as_a_port_opens() {
+    let cluster = start(1);
+    // The program listens once its sixth check has failed. The seventh is due 6.4 s later.
+    let services = r#"
+services:
+  web:
+    <<: *base
+    command: [sh, -c, "mkdir /w; echo ok > /w/index.html; until [ -e /6 ]; do sleep 0.1; done; exec httpd -f -h /w"]
+    healthcheck: { test: "wget -qO- 127.0.0.1 || { date +%s >> /failed; touch /$$(wc -l < /failed); exit 1; }" }
+"#;
+    let _ = apply(&cluster, services).ok();
+    let failed = cluster.gantry(&["exec", "shop/web", "--", "cat", "/failed"]).ok();
+    let sixth_s: u64 = failed
+        .lines()
+        .nth(5)
+        .and_then(|line| line.parse().ok())
+        .expect("six checks have failed");
+    let ready_ms = cluster.until_ready("web", 1)[0]["observed"]["ready_since"].as_u64();
+    let delay_s = ready_ms.expect("it has a time") / 1000 - sixth_s;
+    assert!(
+        delay_s < 6,
+        "ready {delay_s} s after the last check before the port opened"
+    );
+}

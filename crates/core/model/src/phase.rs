@@ -219,9 +219,9 @@ pub enum StateReason {
     LeaseLost,
     /// The replica is stopping or has failed, because it has exceeded its deadline.
     DeadlineExceeded,
-    /// The replica is ready, but listens on no TCP port.
+    /// The replica has started, but listens on no TCP port.
     NotListening,
-    /// The replica is ready, but listens only on other ports than its published ones, or only on loopback.
+    /// The replica has started, but listens only on other ports than its published ones, or only on loopback.
     WrongPort,
     /// A user has frozen the container. For a replica, that is its first container.
     Paused,
@@ -379,6 +379,12 @@ impl Observed {
     pub fn is_unhealthy(&self) -> bool {
         let is_failing = |container: &ObservedContainer| container.health == Health::Unhealthy;
         self.health == Health::Unhealthy || self.containers.iter().any(is_failing)
+    }
+
+    /// Returns whether the replica has started, and listens on none of the ports that its clients use.
+    #[must_use]
+    pub const fn has_closed_ports(&self) -> bool {
+        matches!(self.reason, Some(StateReason::NotListening | StateReason::WrongPort))
     }
 
     /// Returns the status of every container of `template`, init containers first. That of a single container is derived

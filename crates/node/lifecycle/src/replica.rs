@@ -136,6 +136,7 @@ struct Checkpoint {
     has_drain_message: bool,
     deadline: Option<DurationMs>,
     is_gated: bool,
+    has_closed_ports: bool,
     sizes: BTreeMap<usize, Size>,
     containers: Vec<ContainerCheckpoint>,
 }
@@ -663,6 +664,7 @@ impl Machine {
             deadline: self.deadline,
             sizes: self.sizes.clone(),
             is_gated: !self.closed_gates.is_empty(),
+            has_closed_ports: self.observed.has_closed_ports(),
             containers: self.containers.iter().map(container).collect(),
         }
     }

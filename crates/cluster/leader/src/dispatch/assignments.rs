@@ -104,6 +104,7 @@ pub fn changes_set(change: &Change) -> bool {
             replica.desired,
             replica.metadata().version,
             replica.is_endpoint(),
+            replica.observed.has_closed_ports(),
             replica.observed.is_unhealthy() && !replica.observed.is_paused(),
             replica.observed.phase.is_terminal(),
         )),

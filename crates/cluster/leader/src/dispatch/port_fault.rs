@@ -4,7 +4,6 @@
 
 use std::collections::BTreeSet;
 
-use gantry_model::phase::StateReason;
 use gantry_model::spec::{Protocol, WeightedBackend};
 use gantry_state::{Claimant, State};
 
@@ -41,12 +40,8 @@ impl PortFault {
             let is_examined = declared.contains(&port) || spec.ingress.iter().any(|rule| rule.own_port() == Some(port));
             declared.extend(spec.template.ports().map(|listed| listed.port));
             let observed = &replica.observed;
-            let has_none = matches!(
-                observed.reason,
-                Some(StateReason::NotListening | StateReason::WrongPort)
-            );
             let report = format!("replica {} {}", replica.name(), observed.message);
-            if has_none && (is_examined || declared.contains(&port)) {
+            if observed.has_closed_ports() && (is_examined || declared.contains(&port)) {
                 return Some(Self::Closed(report));
             }
             if is_examined {

@@ -10,6 +10,7 @@ use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::object::Replica;
 use gantry_model::resource::{LabelSelector, ListedEndpoint};
 use gantry_model::spec::{PortMapping, ServiceSpec};
+use gantry_reconcile::must_listen;
 use gantry_state::{Backend, Frontend, State};
 
 /// An address behind a frontend, ready or not.
@@ -59,6 +60,7 @@ pub fn targets<'a>(state: &'a State, frontend: Frontend<'a>) -> Vec<Target<'a>> 
         Backend::Service(service) => {
             let replicas = state.replicas_of(service.id);
             let mut targets: Vec<Target<'a>> = replicas.filter_map(|replica| target(replica, Origin::Owner)).collect();
+            skip_closed_ports(&service.spec, &mut targets);
             fall_back_to_unhealthy(state, &mut targets);
             targets
         }
@@ -94,6 +96,20 @@ pub fn targets<'a>(state: &'a State, frontend: Frontend<'a>) -> Vec<Target<'a>> 
     targets
 }
 
+/// Sends no traffic to replicas that are known not to listen, as long as another one does.
+fn skip_closed_ports(spec: &ServiceSpec, targets: &mut [Target<'_>]) {
+    if targets.iter().any(Target::has_closed_ports)
+        && must_listen(spec)
+        && targets
+            .iter()
+            .any(|target| target.is_served && !target.has_closed_ports())
+    {
+        for target in targets.iter_mut().filter(|target| target.has_closed_ports()) {
+            target.is_served = false;
+        }
+    }
+}
+
 /// Serves the unhealthy replicas that keep running if none is ready. They may still answer, and refusing would drop every request.
 fn fall_back_to_unhealthy(state: &State, targets: &mut [Target<'_>]) {
     if targets.iter().any(|target| target.is_served) {
@@ -125,6 +141,10 @@ impl Target<'_> {
     #[must_use]
     pub const fn is_listed(&self) -> bool {
         matches!(self.origin, Origin::Listed(_))
+    }
+
+    fn has_closed_ports(&self) -> bool {
+        self.replica.is_some_and(|replica| replica.observed.has_closed_ports())
     }
 
     /// Returns its port for a port of the frontend, if it has one.

@@ -1,5 +1,6 @@
 //! The nodes as the leader knows them: their registration, their leases and the reports of their agents.
 
+mod closed_ports;
 mod confidential;
 mod csi;
 mod declared;

@@ -10,8 +10,10 @@ use gantry_model::limits::{
 };
 use gantry_model::phase::{Desired, Observed};
 use gantry_model::{NodeId, ReplicaId};
+use gantry_reconcile::must_listen;
 use gantry_state::{Key, NewEvent, Op, State};
 
+use super::closed_ports::predecessors_listen;
 use crate::record_once;
 
 /// A node's report about one replica.
@@ -47,6 +49,10 @@ pub fn report(state: &State, node: NodeId, id: ReplicaId, mut report: Report) ->
             }
             if let Some(spec) = state.effective_spec(replica) {
                 super::confidential::conceal(&spec, &mut observed);
+                if observed.has_closed_ports() && must_listen(&spec) && predecessors_listen(state, replica) {
+                    observed.ready = false;
+                    observed.ready_since = replica.observed.ready_since;
+                }
             }
             if observed.message.len() > MESSAGE_BYTES_MAX {
                 observed.message = truncate(&observed.message, MESSAGE_BYTES_MAX).into();

@@ -4,12 +4,15 @@
 use std::collections::BTreeMap;
 
 use gantry_env::Env;
+use gantry_leader::Report;
 use gantry_leader::dispatch::common_assignment;
 use gantry_model::assignment::{Assignment, AssignmentKey, FrontendAssignment};
 use gantry_model::object::{NodeFacts, Replica};
-use gantry_model::phase::{Desired, Observed, Phase};
-use gantry_model::spec::{EndpointMode, Mode, NetworkAttachment, PortSpec, ServiceSpec, UpstreamProtocol};
-use gantry_model::{ByteSize, MilliCpu, ReplicaId, Timestamp};
+use gantry_model::phase::{Desired, Observed, Phase, StateReason};
+use gantry_model::spec::{
+    EndpointMode, Mode, NetworkAttachment, PortSpec, ServiceSpec, UpdateConfig, UpdateOrder, UpstreamProtocol,
+};
+use gantry_model::{ByteSize, MilliCpu, ReplicaId, ServiceId, Timestamp};
 use gantry_reconcile::{Acks, View, assess, converged, reconcile};
 use gantry_scheduler::SchedulerCache;
 use gantry_state::{Key, Object, Op, Transaction};
@@ -65,25 +68,33 @@ impl Site {
         let id = self.cluster.service(service).id;
         for _ in 0..100 {
             check(self);
-            let state = &self.cluster.state;
-            let now = self.now;
-            let acks = &Acknowledged;
-            let mut plan = reconcile(&View { state, now, acks }, id, &mut || {
-                self.ids += 1;
-                ReplicaId(self.ids)
-            });
-            if plan.is_empty() && converged(state, id).done {
+            if !self.reconcile(id) {
                 return;
             }
-            let placed = SchedulerCache::from_state(state).place(&plan.place, now);
-            plan.ops
-                .extend(placed.iter().filter_map(|placement| placement.op(state)));
-            self.cluster.commit(&Transaction::new(now, plan.ops));
             check(self);
             self.step_agent();
-            self.now = Timestamp(now.0 + 1_000);
+            self.now = Timestamp(self.now.0 + 1_000);
         }
         panic!("{:?}", converged(&self.cluster.state, id));
+    }
+
+    /// Plans and commits one pass. Returns false instead if the service has converged.
+    fn reconcile(&mut self, id: ServiceId) -> bool {
+        let state = &self.cluster.state;
+        let now = self.now;
+        let acks = &Acknowledged;
+        let mut plan = reconcile(&View { state, now, acks }, id, &mut || {
+            self.ids += 1;
+            ReplicaId(self.ids)
+        });
+        if plan.is_empty() && converged(state, id).done {
+            return false;
+        }
+        let placed = SchedulerCache::from_state(state).place(&plan.place, now);
+        plan.ops
+            .extend(placed.iter().filter_map(|placement| placement.op(state)));
+        self.cluster.commit(&Transaction::new(now, plan.ops));
+        true
     }
 
     fn step_agent(&mut self) {
@@ -534,4 +545,142 @@ fn an_unselected_service_is_not_an_orphan() {
         let others: Vec<_> = others.map(|change| (change.name.as_str(), change.action)).collect();
         assert_eq!(others, [("old", action)]);
     }
+}
+
+impl Site {
+    /// Runs one pass for `web`, and lets a second go by.
+    fn step(&mut self) {
+        self.reconcile(self.cluster.service("web").id);
+        self.now = Timestamp(self.now.0 + 1_000);
+    }
+
+    /// Runs until a replica has been placed, and returns it before it starts.
+    fn next_replica(&mut self) -> ReplicaId {
+        for _ in 0..100 {
+            self.step();
+            let is_placed = |replica: &&Replica| replica.observed.phase == Phase::Assigned;
+            if let Some(placed) = self.cluster.state.replicas().find(is_placed) {
+                return placed.id;
+            }
+            self.step_agent();
+        }
+        panic!("no replica was placed");
+    }
+
+    /// Passes the report of an agent through the leader. The agent calls the replica ready, whether or not it listens.
+    fn report_ready(&mut self, id: ReplicaId, reason: Option<StateReason>) {
+        let replica = self.cluster.state.replica(id).expect("it exists");
+        let observed = Observed {
+            phase: Phase::Running,
+            ready: true,
+            reason,
+            sequence: replica.observed.sequence + 1,
+            ..Observed::default()
+        };
+        let node = replica.node.expect("it is placed");
+        let op = gantry_leader::report(&self.cluster.state, node, id, Report::Observed(Box::new(observed)));
+        self.cluster.commit(&Transaction::new(self.now, Vec::from_iter(op)));
+    }
+
+    fn endpoints(&self) -> Vec<ReplicaId> {
+        Vec::from_iter(self.assignment().endpoints.iter().map(|endpoint| endpoint.replica))
+    }
+
+    fn update(&mut self, mut web: ServiceSpec) -> ReplicaId {
+        web.restart_generation += 1;
+        self.cluster.apply(&application(&[("web", web)]));
+        self.next_replica()
+    }
+}
+
+#[test]
+fn a_replica_that_does_not_listen_replaces_none_that_does() {
+    for (replicas, reason) in [(1, StateReason::NotListening), (3, StateReason::WrongPort)] {
+        let mut site = Site::new(&base(replicas));
+        let new = site.update(base(replicas));
+        let serving = site.endpoints();
+        site.report_ready(new, Some(reason));
+        for _ in 0..60 {
+            site.step();
+            site.step_agent();
+            assert_eq!(site.endpoints(), serving, "{replicas} replicas");
+        }
+        site.report_ready(new, None);
+        site.settle(|site| assert!(!site.endpoints().is_empty()));
+        assert!(site.endpoints().contains(&new));
+    }
+}
+
+#[test]
+fn the_last_replica_of_an_update_must_listen_too() {
+    let mut site = Site::new(&base(2));
+    let first = site.update(base(2));
+    site.report_ready(first, None);
+    let last = site.next_replica();
+    site.report_ready(last, Some(StateReason::NotListening));
+    for _ in 0..60 {
+        site.step();
+    }
+    let progress = converged(&site.cluster.state, site.cluster.service("web").id);
+    assert!(!progress.done, "{progress:?}");
+}
+
+#[test]
+fn a_replica_need_not_listen_if_a_predecessor_does_not_or_it_has_state() {
+    let mut site = Site::new(&base(1));
+    site.report_ready(site.endpoints()[0], Some(StateReason::NotListening));
+    let new = site.update(base(1));
+    site.report_ready(new, Some(StateReason::NotListening));
+    site.settle(|_| {});
+    assert_eq!(site.endpoints(), [new]);
+
+    let stateful = ServiceSpec {
+        stateful: Some(parsed!({ "start": "parallel", "exclusive": false })),
+        ..base(2)
+    };
+    let mut site = Site::new(&stateful);
+    let new = site.update(stateful);
+    site.report_ready(new, Some(StateReason::NotListening));
+    assert!(site.endpoints().contains(&new));
+}
+
+#[test]
+fn the_successor_of_the_only_replica_that_listens_may_be_a_standby() {
+    let mut web = base(2);
+    web.update = UpdateConfig {
+        order: UpdateOrder::StartFirst,
+        ..UpdateConfig::default()
+    }
+    .into();
+    let mut site = Site::new(&web);
+    let standby = site.cluster.state.replicas().min_by_key(|replica| replica.slot);
+    site.report_ready(standby.expect("it has replicas").id, Some(StateReason::NotListening));
+    let first = site.update(web);
+    site.report_ready(first, Some(StateReason::NotListening));
+    let second = site.next_replica();
+    site.report_ready(second, Some(StateReason::NotListening));
+    site.settle(|_| {});
+}
+
+#[test]
+fn an_added_replica_gets_traffic_only_once_it_listens() {
+    let mut site = Site::new(&base(1));
+    let first = site.endpoints();
+    site.cluster.apply(&application(&[("web", base(2))]));
+    let added = site.next_replica();
+    site.report_ready(added, Some(StateReason::NotListening));
+    assert_eq!(site.endpoints(), first);
+    site.report_ready(added, None);
+    assert_eq!(site.endpoints().len(), 2);
+}
+
+#[test]
+fn an_update_begins_with_the_replica_that_does_not_listen() {
+    let mut site = Site::new(&base(1));
+    let first = site.endpoints();
+    site.cluster.apply(&application(&[("web", base(2))]));
+    let added = site.next_replica();
+    site.report_ready(added, Some(StateReason::NotListening));
+    site.update(base(2));
+    assert_eq!(site.endpoints(), first);
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use gantry_model::object::{ConditionReason, Node, NodeCondition, NodeStatus, PortConflict, Replica, Service};
-use gantry_model::phase::{OomCause, StateReason};
+use gantry_model::phase::{OomCause, Phase, StateReason};
 use gantry_model::spec::{PortMode, Protocol};
 use gantry_model::{DurationMs, NodeId, Timestamp};
 use gantry_state::State;
@@ -85,7 +85,7 @@ fn failed_container(state: &State, replica: &Replica) -> Option<Degradation> {
 
 fn closed_port(state: &State, service: &Service, replica: &Replica, now: Timestamp) -> Option<Degradation> {
     let observed = &replica.observed;
-    let (reason, until) = match observed.reason.filter(|_| replica.is_ready()) {
+    let (reason, until) = match observed.reason.filter(|_| observed.phase == Phase::Running) {
         Some(StateReason::NotListening) => (ConditionReason::NotListening, None),
         Some(StateReason::WrongPort) => {
             let since = observed.ready_since.get().max(observed.started_at.get())?;

@@ -236,8 +236,16 @@ impl Assessor<'_> {
         text
     }
 
-    /// Whether the summary mentions a degradation. For a lack of memory, a replica that is down has given the reason already.
+    /// Whether the summary mentions a degradation. A replica that is down for lack of memory, or is not ready because it does not listen,
+    /// has given the reason already.
     fn is_worth_mentioning(&self, degradation: &Degradation) -> bool {
+        if matches!(
+            degradation.reason,
+            ConditionReason::NotListening | ConditionReason::AwaitingPort
+        ) {
+            let mut replicas = self.tally.replicas.iter();
+            return replicas.any(|replica| replica.is_ready() && replica.observed.has_closed_ports());
+        }
         degradation.reason != ConditionReason::OutOfMemory || self.tally.is_available()
     }
 

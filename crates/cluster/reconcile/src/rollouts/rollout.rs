@@ -572,8 +572,9 @@ fn exceeded(rollout: &Rollout, config: &UpdateConfig, slots: usize) -> Option<St
 fn describe_failure(builder: &PlanBuilder<'_>, id: ReplicaId) -> Option<String> {
     let replica = builder.replicas().find(|replica| replica.id == id)?;
     // The message of a running replica describes its start, not its exit.
-    let describes_exit = replica.observed.phase.is_terminal() || replica.observed.is_unhealthy();
-    let reported = Some(&replica.observed.message).filter(|reported| !reported.is_empty() && describes_exit);
+    let observed = &replica.observed;
+    let describes_failure = observed.phase.is_terminal() || observed.is_unhealthy() || observed.has_closed_ports();
+    let reported = Some(&observed.message).filter(|reported| !reported.is_empty() && describes_failure);
     let how = reported
         .map(ToString::to_string)
         .or_else(|| auxiliary_exit(replica))

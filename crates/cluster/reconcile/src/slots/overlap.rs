@@ -57,6 +57,12 @@ pub(crate) fn is_service_stateless(builder: &PlanBuilder<'_>) -> bool {
     is_stateless(&builder.service.spec) && !volumes::has_modified_files(builder.view.state, builder.service)
 }
 
+/// Returns whether a replica of the spec gets traffic, and replaces another, only if it listens on its ports as the others do.
+#[must_use]
+pub fn must_listen(spec: &ServiceSpec) -> bool {
+    spec.behavior.listens_before_it_replaces() && is_stateless(spec)
+}
+
 /// Whether a replica has nothing that a second one would compete for: writable storage, devices, the node's network, an identity.
 fn is_stateless(spec: &ServiceSpec) -> bool {
     let mut mounts = spec.containers().flat_map(|container| &container.mounts);

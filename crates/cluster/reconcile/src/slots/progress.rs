@@ -5,6 +5,7 @@ use gantry_model::phase::Desired;
 
 use crate::builder::PlanBuilder;
 use crate::requirements::desired::was_scaled_in;
+use crate::slots::overlap;
 use crate::slots::placement_status::node_is_live;
 
 /// The rollout status of one slot.
@@ -42,9 +43,9 @@ pub(crate) fn progress(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout)
     let at_rest = last.desired == Desired::Run && last.revision != rollout.to;
     if !stale.is_empty() || at_rest {
         return SlotProgress::Waiting {
-            serves: stale
-                .iter()
-                .any(|replica| replica.is_endpoint() && node_is_live(builder.view, replica)),
+            serves: stale.iter().any(|replica| {
+                replica.is_endpoint() && node_is_live(builder.view, replica) && !is_bypassed(builder, replica)
+            }),
         };
     }
     match last.desired {
@@ -52,6 +53,15 @@ pub(crate) fn progress(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout)
         Desired::Drain | Desired::Stop | Desired::Remove if rollout.failed.contains(&last.id) => SlotProgress::Settled,
         Desired::Drain | Desired::Stop | Desired::Remove => SlotProgress::InFlight,
     }
+}
+
+/// Whether a ready replica gets no traffic, because it does not listen and another does.
+fn is_bypassed(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
+    replica.observed.has_closed_ports()
+        && overlap::must_listen(&builder.service.spec)
+        && builder
+            .replicas()
+            .any(|other| other.is_endpoint() && !other.observed.has_closed_ports())
 }
 
 /// Whether the replica is one that the rollout wants to run. One that is inactive and older than the rollout does not count.

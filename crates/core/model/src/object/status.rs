@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Replica;
-use crate::phase::{ObservedContainer, StateReason};
+use crate::phase::ObservedContainer;
 use crate::{ServiceId, Text, Timestamp};
 
 /// How far a service has converged to its spec.
@@ -209,10 +209,7 @@ impl ServiceStatus {
             ConditionReason::OutOfMemory => observed.oom_killed_at().is_some(),
             ConditionReason::PortUnpublished => true,
             ConditionReason::ContainerFailed => observed.containers.iter().any(ObservedContainer::has_crashed),
-            _ => matches!(
-                observed.reason,
-                Some(StateReason::NotListening | StateReason::WrongPort)
-            ),
+            _ => observed.has_closed_ports(),
         };
         degraded.impairment().filter(|_| is_affected)
     }

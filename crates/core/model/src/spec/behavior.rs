@@ -208,6 +208,12 @@ impl Behavior {
         self.is_kubernetes()
     }
 
+    /// Whether a replica that does not listen on its ports stays unready while those that it replaces do. Otherwise it is assumed ready.
+    #[must_use]
+    pub const fn listens_before_it_replaces(&self) -> bool {
+        !self.is_kubernetes()
+    }
+
     const fn is_kubernetes(&self) -> bool {
         matches!(self.semantics, Semantics::Kubernetes)
     }

@@ -21,7 +21,7 @@ pub const LISTEN_TIMEOUT: DurationMs = DurationMs(10_000);
 /// In a set of ports to wait for, stands for whichever port the program chooses.
 pub const ANY_PORT: u16 = 0;
 
-/// Port-based readiness. It is not persisted.
+/// Port-based readiness. It is not persisted, but the status that it has caused is.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) enum Listening {
     /// Ports do not block readiness.
@@ -63,6 +63,14 @@ impl Machine {
     }
 
     pub(super) fn resume_listening(&mut self, now: Timestamp) {
+        // A report without the warning would let the replica replace one that listens.
+        if self.observed.has_closed_ports() {
+            self.listening = Listening::Assumed(PortWarning {
+                message: self.observed.message.to_string(),
+                reason: self.observed.reason,
+            });
+            return;
+        }
         let unchecked = self.listener().filter(|first| !first.has_readiness_check());
         let started_at = unchecked.and_then(ContainerMachine::started_at);
         let is_recent = started_at.is_some_and(|at| now < at.after(LISTEN_TIMEOUT));
@@ -81,11 +89,11 @@ impl Machine {
         };
         if self.listener().is_some_and(ContainerMachine::has_readiness_check) {
             // An adopted container may be serving, so its readiness must not wait for the result.
-            self.listening = if is_adopted {
-                Listening::Yes
-            } else {
-                Listening::Deferred
-            };
+            if !is_adopted {
+                self.listening = Listening::Deferred;
+            } else if !matches!(self.listening, Listening::Assumed(_)) {
+                self.listening = Listening::Yes;
+            }
             return is_adopted.then_some(Action::WatchPorts(attempt, ListenPhase::AssumedReady(None)));
         }
         if !is_adopted {

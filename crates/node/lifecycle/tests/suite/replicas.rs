@@ -10,7 +10,7 @@ use gantry_model::phase::{Desired, Exit, Health, Observed, OomCause, Phase, RunS
 use gantry_model::spec::{Hook, Probe, ProbeAction, RestartCondition};
 use gantry_model::{DurationMs, Timestamp};
 
-use crate::fixture::{checked, letter, policy_for, replica};
+use crate::fixture::{checked, letter, letters, policy_for, replica};
 
 /// A machine and its clock. Methods return the resulting actions without saves, e.g. `G1 G2` for two signals.
 struct Fixture {
@@ -499,9 +499,16 @@ fn ports_decide_readiness_without_a_readiness_check() {
     let reason = Some(StateReason::WrongPort);
     let message = "closed".to_string();
     let warning = Some(PortWarning { message, reason });
-    assert_eq!(fixture.step(Event::Listening { attempt, warning }), "O");
+    let actions = fixture.machine.step(Event::Listening { attempt, warning }, fixture.now);
+    assert_eq!(letters(&actions), "AO");
     assert_eq!(fixture.status(), (true, "closed"));
     assert_eq!(fixture.observed().reason, reason);
+    let started_at = fixture.now;
+    fixture.now = started_at.after(DurationMs::secs(60));
+    fixture.machine.resume(fixture.now);
+    let found = RecoveredContainer::Running { pid: 7, started_at };
+    fixture.step(Event::Container(0, ContainerEvent::Recovered(found)));
+    assert_eq!(fixture.observed().reason, reason, "a new agent keeps the warning");
 
     policy.probes.readiness = Some(probe(1));
     assert_eq!(Fixture::new(with_ports(policy)).start(0), "");

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_env::{Env, System};
 use gantry_model::object::{ConditionKind, ConditionReason, Replica, Service, ServiceStatus, Slot, Suspension};
-use gantry_model::phase::{Desired, Health, Phase, StateReason};
+use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::spec::{DependencyCondition, Mode, RestartCondition};
 use gantry_model::{DurationMs, Name, NodeId, ReplicaId};
 
@@ -224,12 +224,7 @@ impl View {
             return Some(Progress::Done("Exited"));
         }
         let Some(degraded) = seen.degraded() else {
-            let is_closed = |replica: &Replica| {
-                matches!(
-                    replica.observed.reason,
-                    Some(StateReason::NotListening | StateReason::WrongPort)
-                )
-            };
+            let is_closed = |replica: &Replica| replica.observed.has_closed_ports();
             let is_status_behind = seen.converged_by().is_none() && self.current(seen).any(is_closed);
             return (!is_status_behind).then_some(Progress::Done("Healthy"));
         };

@@ -29,12 +29,13 @@ def valgrind_version():
 
 
 class Profiled:
-    """A program that runs under Callgrind when `launcher` is started in its place."""
+    """A program that runs under Callgrind when `launcher` is started in its place. `profile` is the file of its last count."""
 
     def __init__(self, lab, host, program, directory):
         self.lab = lab
         self.host = host
         self.directory = directory
+        self.profile = directory / "callgrind.out"
         directory.mkdir()
         self.control = f"--vgdb-prefix={directory}/control"
         # Without fair scheduling, one busy thread delays the timers of the others for seconds.
@@ -61,7 +62,7 @@ class Profiled:
             raise Failed(f"expected one profile in {self.directory}, but Callgrind has written {len(profiles)}")
         with profiles[0].open(errors="replace") as lines:
             counts.update(parse(lines))
-        profiles[0].unlink()
+        profiles[0].rename(self.profile)
 
 
 def parse(lines):

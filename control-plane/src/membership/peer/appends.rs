@@ -1,5 +1,5 @@
-//! Sends appends over streams that stay open for a few seconds. A call of its own costs each append, even a heartbeat, about three times
-//! as many instructions on both servers: its headers, its routing and its tasks.
+//! Sends appends over streams that stay open for a few seconds. In a call of its own, each append and each heartbeat would cost
+//! both servers its headers, its routing and its tasks.
 //!
 //! **Invariant:** a stream carries one append at a time, and is used again only after a reply. A failure or a timeout drops it, so a late
 //! reply is never taken for that of another append.

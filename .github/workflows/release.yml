@@ -28,6 +28,9 @@ jobs:
     container: debian:12
     steps:
       - uses: actions/checkout@v4
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - run: deploy/setup build
       - run: deploy/release/build linux-${{ matrix.architecture }} inputs
       - uses: actions/upload-artifact@v4
@@ -52,6 +55,9 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v4
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - run: rustup toolchain install
       - run: deploy/release/notices inputs/notices
       - uses: actions/upload-artifact@v4

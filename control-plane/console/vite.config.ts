@@ -2,7 +2,7 @@
 
 import { fileURLToPath } from "node:url";
 import { gzipSync } from "node:zlib";
-import { defineConfig, type Plugin, type Rollup } from "vite";
+import { defineConfig, type Plugin, type Rolldown } from "vite";
 
 /** The most that a browser downloads to show any one view, after gzip. */
 const FIRST_LOAD_BYTES_MAX = 300_000;
@@ -22,7 +22,7 @@ export default defineConfig({
     modulePreload: { polyfill: false },
     reportCompressedSize: false,
     // The icons are marked for React server components, which the console does not use.
-    rollupOptions: { onwarn: (warning, warn) => warning.code === "MODULE_LEVEL_DIRECTIVE" || warn(warning) },
+    rolldownOptions: { onwarn: (warning, warn) => warning.code === "MODULE_LEVEL_DIRECTIVE" || warn(warning) },
   },
 });
 
@@ -46,7 +46,7 @@ function firstLoadBudget(): Plugin {
 }
 
 /** Returns the size after gzip of `roots` and everything that they import statically. */
-function compressedBytes(bundle: Rollup.OutputBundle, roots: string[]): number {
+function compressedBytes(bundle: Rolldown.OutputBundle, roots: string[]): number {
   const names = new Set(roots);
   let bytes = 0;
   for (const name of names) {

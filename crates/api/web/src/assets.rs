@@ -25,7 +25,7 @@ pub(crate) const BASE: &str = "/ui/";
 pub(crate) const MISSING_STATUS: StatusCode = StatusCode::NOT_IMPLEMENTED;
 pub(crate) const MISSING_REASON: &str = "this server was built without the web console";
 pub(crate) const MISSING_HINT: &str =
-    "install Node.js 18 or later and npm, run `deploy/build-console`, build Gantry again and restart the servers";
+    "install Node.js 26 or later and npm, run `deploy/build-console`, build Gantry again and restart the servers";
 
 const INDEX: &str = "index.html";
 

@@ -41,9 +41,8 @@ impl Office {
         let dir = office.path("provider");
         let issuer = office.issuer();
         let script = format!(
-            "GANTRY_CACHE={} exec {} {} {dir} {issuer} https://{SERVER}/ui/sign-in/callback",
+            "GANTRY_CACHE={} exec node {} {dir} {issuer} https://{SERVER}/ui/sign-in/callback",
             cached(""),
-            cached("node/bin/node"),
             fixture("provider.mjs")
         );
         let _ = office

@@ -104,9 +104,8 @@ impl Session {
     async fn run(self) {
         let credentials = Credentials::new(self.identity.clone()).expect("usable credentials");
         let pool = ServerPool::new(self.servers.clone(), credentials);
-        for attempt in 0.. {
-            let address = self.servers[attempt % self.servers.len()].clone();
-            let _ = self.session(&pool, &address).await;
+        for address in self.servers.iter().cycle() {
+            let _ = self.session(&pool, address).await;
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }

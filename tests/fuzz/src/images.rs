@@ -28,10 +28,8 @@ pub(crate) fn layer(input: &[u8]) -> bool {
 /// Corrects the checksum of each ustar header; otherwise nearly every mutation is rejected at the first block.
 pub(crate) fn with_checksums(input: &[u8]) -> Vec<u8> {
     let mut archive = input.to_vec();
-    for block in archive
-        .chunks_exact_mut(BLOCK)
-        .filter(|block| block[257..].starts_with(b"ustar"))
-    {
+    let (blocks, _) = archive.as_chunks_mut::<BLOCK>();
+    for block in blocks.iter_mut().filter(|block| block[257..].starts_with(b"ustar")) {
         let mut header = tar::Header::from_byte_slice(block).clone();
         header.set_cksum();
         block[CHECKSUM].copy_from_slice(&header.as_bytes()[CHECKSUM]);

@@ -360,7 +360,7 @@ async fn end(session: &AttachTarget) -> Result<(i32, Option<String>), ApiError> 
     let record = seen.map(|view| Arc::clone(&view.record));
     let record = record
         .map_err(|_| ApiError::unavailable("attach", "the agent is shutting down; the container keeps running"))?;
-    let failure = Some(failed_start(&record)).filter(|_| !record.lifecycle.state.error.is_empty());
+    let failure = (!record.lifecycle.state.error.is_empty()).then(|| failed_start(&record));
     Ok((record.lifecycle.state.exit_code.unwrap_or(0), failure))
 }
 

@@ -219,7 +219,7 @@ impl<'a> SharedVolumes<'a> {
             let volume = ProjectedVolume::open(&path)?;
             match files {
                 Ok((version, files)) => volume.update(version, &files, group).map(|()| None),
-                Err(reason) => Ok(Some(reason).filter(|_| !volume.has_files())),
+                Err(reason) => Ok((!volume.has_files()).then_some(reason)),
             }
         });
         let missing = missing.await;

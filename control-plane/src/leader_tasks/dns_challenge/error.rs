@@ -14,6 +14,8 @@ pub(crate) enum DnsError {
         text: String,
         source: Box<hickory_proto::ProtoError>,
     },
+    #[error("the value of the TXT record {name} is longer than 255 bytes")]
+    TextTooLong { name: String },
     #[error("more than {ALIASES_MAX} CNAME records lead to {name}")]
     TooManyAliases { name: String },
     #[error("the request /{path} to HTTPREQ_ENDPOINT failed: {source}")]

@@ -102,7 +102,7 @@ impl DnsProvider {
             } => {
                 let name = parse_name(&record.name)?;
                 let (zone, _) = nameserver.zone(&name, RecordType::SOA).await?;
-                let records = Record::from_rdata(name, *ttl_seconds, text_data(record)).into();
+                let records = Record::from_rdata(name, *ttl_seconds, text_data(record)?).into();
                 let request = match change {
                     Change::Create => update_message::append(records, zone, false, false),
                     Change::Delete => update_message::delete_by_rdata(records, zone, false),
@@ -131,9 +131,10 @@ impl DnsProvider {
     pub(super) async fn wait_for(&self, record: &DnsRecord) -> Result<(), DnsError> {
         let name = parse_name(&record.name)?;
         let servers = self.servers_to_check(&name).await?;
+        let data = text_data(record)?;
         let mut reason = PropagationError::NoResponse;
         let propagation = async {
-            while let Err(error) = check_record(&servers, &name, &text_data(record)).await {
+            while let Err(error) = check_record(&servers, &name, &data).await {
                 reason = error;
                 tokio::time::sleep(PROPAGATION_POLL_INTERVAL).await;
             }
@@ -222,8 +223,11 @@ async fn check_record(servers: &[Nameserver], name: &Name, data: &RData) -> Resu
     result
 }
 
-fn text_data(record: &DnsRecord) -> RData {
-    RData::TXT(TXT::new(vec![record.value.clone()]))
+fn text_data(record: &DnsRecord) -> Result<RData, DnsError> {
+    let text = TXT::try_from(record.value.clone()).map_err(|_| DnsError::TextTooLong {
+        name: record.name.clone(),
+    })?;
+    Ok(RData::TXT(text))
 }
 
 fn parse_name(text: &str) -> Result<Name, DnsError> {

@@ -107,7 +107,7 @@ impl ServiceManager {
     async fn report<P: Future<Output = ()>>(&self, status: &str, progress: impl Fn() -> P) -> Infallible {
         self.notify(&format!("READY=1\nSTATUS={status}")).await;
         let Some(timeout) = self.watchdog else {
-            return std::future::pending().await;
+            std::future::pending::<Infallible>().await
         };
         loop {
             // The caller may be on the main thread, which keeps running while all worker threads are blocked.

@@ -39,11 +39,8 @@ const fn child_index(key: u64, depth: u32) -> usize {
 /// each step.
 fn search<V>(list: &[(u64, V)], key: u64) -> Result<usize, usize> {
     const STRIDE: usize = LIST_MAX.isqrt();
-    let from = STRIDE
-        * list
-            .chunks_exact(STRIDE)
-            .filter(|node| node[STRIDE - 1].0 < key)
-            .count();
+    let (nodes, _) = list.as_chunks::<STRIDE>();
+    let from = STRIDE * nodes.iter().filter(|node| node[STRIDE - 1].0 < key).count();
     let index = from + list[from..].iter().take(STRIDE).filter(|(own, _)| *own < key).count();
     if list.get(index).is_some_and(|(own, _)| *own == key) {
         Ok(index)

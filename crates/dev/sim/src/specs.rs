@@ -233,7 +233,7 @@ fn add_requirements(spec: &mut ServiceSpec, name: &str, rng: &mut Rng) {
         };
         spec.ports.push(PortSpec {
             target: 80,
-            published: Some(8000 + (name.len() as u16)).filter(|_| !rng.one_in(3)),
+            published: (!rng.one_in(3)).then_some(8000 + (name.len() as u16)),
             published_last: None,
             protocol: Protocol::Tcp,
             mode,

@@ -463,7 +463,7 @@ fn standard_reason(event: &Event) -> Option<(&'static str, &'static str)> {
 
 /// Returns the reason of a stop that no user has asked for.
 fn forced_stop(replica: &Replica) -> Option<(&'static str, &'static str)> {
-    let reason = Some(&replica.desired_reason).filter(|_| replica.observed.phase == Phase::Stopped)?;
+    let reason = (replica.observed.phase == Phase::Stopped).then_some(&replica.desired_reason)?;
     match (reason.cause(), replica.observed.reason) {
         (Some(StopCause::Preempted), _) => Some(("Preempted", SCHEDULER)),
         (Some(StopCause::NodeDown), _) | (_, Some(StateReason::LeaseLost)) => Some(("NodeNotReady", NODE_CONTROLLER)),

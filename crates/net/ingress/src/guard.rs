@@ -151,6 +151,10 @@ impl Guard<'_> {
     }
 
     /// Authenticates the request, or returns the response that denies it.
+    #[expect(
+        clippy::result_large_err,
+        reason = "the error is the response, which the caller returns as it is"
+    )]
     pub(crate) async fn authenticate(
         &self,
         authentication: &Authentication,

@@ -44,7 +44,7 @@ impl Proxies {
         let https = https.and_then(proxy_url).unwrap_or_default();
         let matcher = Matcher::builder().http(http).https(https).no(rules.join(","));
         Self {
-            matcher: Arc::new(matcher.build()),
+            matcher: Arc::new(matcher.build_lossy()),
         }
     }
 

@@ -67,7 +67,7 @@ impl Merged {
     /// Adds the history of a node. Returns `false` if it lacks only the last interval.
     fn add(&mut self, name: &str, joined_at: Timestamp, reply: &UsageSums) -> bool {
         let count = self.sums.len();
-        let intervals = reply.values.chunks_exact(3);
+        let (intervals, _) = reply.values.as_chunks::<3>();
         let first = (reply.first as usize).min(count);
         let end = (first + intervals.len()).min(count);
         for (sums, values) in self.sums.iter_mut().skip(first).zip(intervals) {

@@ -106,12 +106,13 @@ pub(super) fn settings(found: &Container, received: &Value) -> Value {
 /// Returns the container's settings on each network. In Docker, `host` and `none` are networks too.
 pub(super) fn endpoints(found: &Container, received: &Value, detail: Detail) -> Value {
     let mode = found.spec.network.name();
-    let predefined = Some(NetworkMembership::new(&mode)).filter(|_| match mode.as_str() {
+    let is_predefined = match mode.as_str() {
         "host" => true,
         // A container that was disconnected from its last network is on no network.
         "none" => self::mode(&found.spec, received) == "none",
         _ => false,
-    });
+    };
+    let predefined = is_predefined.then(|| NetworkMembership::new(&mode));
     let joined = found.spec.network.memberships().iter().chain(&predefined);
     let shown = joined.map(|joined| (joined.network.clone(), endpoint(found, joined, received, detail)));
     Value::Object(shown.collect())

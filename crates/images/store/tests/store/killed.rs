@@ -22,7 +22,7 @@ const LIFETIME_MS_MAX: u64 = 120;
 /// Runs every kind of store mutation in an endless loop.
 fn work(dir: &Path) {
     let store = Store::open(dir).expect("opens after every crash");
-    for number in 0u64.. {
+    for number in 0..u64::MAX {
         let choice = System.random_below(1000);
         let layer = |seed: u64| {
             TarBuilder::default()

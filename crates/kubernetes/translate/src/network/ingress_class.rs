@@ -47,7 +47,7 @@ pub(super) fn foreign_class(state: &State, ingress: &Value) -> Option<String> {
         None => is_default(class),
     });
     let name = match class {
-        Some(class) => Some(class.text("metadata.name")).filter(|_| class.text("spec.controller") != CONTROLLER),
+        Some(class) => (class.text("spec.controller") != CONTROLLER).then(|| class.text("metadata.name")),
         None => named.filter(|name| ![BUILT_IN, NGINX, TRAEFIK].contains(name)),
     };
     name.map(str::to_string)

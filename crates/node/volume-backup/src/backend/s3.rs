@@ -255,7 +255,9 @@ impl Backend for Bucket {
             return Ok(());
         }
         let action = self.api.create_bucket(&self.credentials);
-        let body = action.body();
+        let body = action
+            .body()
+            .map_err(|error| self.failure(None, format!("invalid region: {error}")))?;
         let create = Request {
             body: body.as_bytes(),
             accepted: &[409],

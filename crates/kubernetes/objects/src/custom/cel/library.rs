@@ -84,7 +84,7 @@ fn constant_time(name: &str, arguments: &[Value]) -> Option<Value> {
         ("type", [value]) => Object::Type(type_name(value).into()).into(),
         ("optional.none", []) => optional(None),
         ("optional.of", [value]) => optional(Some(value.clone())),
-        ("optional.ofNonZeroValue", [value]) => optional(Some(value.clone()).filter(|_| !value.is_zero())),
+        ("optional.ofNonZeroValue", [value]) => optional((!value.is_zero()).then(|| value.clone())),
         ("hasValue", [_]) => Value::Bool(inner?.is_some()),
         ("value", [_]) => inner??.clone(),
         ("orValue", [_, other]) => inner?.unwrap_or(other).clone(),

@@ -42,7 +42,7 @@ pub(super) fn pull_policy(_: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
 
 pub(super) fn health_test(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
     if at.is_list() || !writer.interpolates() {
-        return Some(writer.value(at, &Shape::List(&TEXT))).filter(|_| at.is_list());
+        return at.is_list().then(|| writer.value(at, &Shape::List(&TEXT)));
     }
     Some(json!(["CMD-SHELL", text(at)?]))
 }

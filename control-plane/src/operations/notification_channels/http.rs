@@ -77,7 +77,7 @@ fn request(receiver: &Receiver, message: &Message<'_>, now: Timestamp) -> Result
                 false => ("default", "white_check_mark"),
             };
             request = request
-                .header("title", message.title())
+                .header("title", message.title().into_bytes())
                 .header("priority", priority)
                 .header("tags", tag);
             ("text/plain; charset=utf-8", message.text(NTFY_BYTES_MAX))

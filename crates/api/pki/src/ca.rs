@@ -399,7 +399,7 @@ mod tests {
     #[test]
     fn requested_subject_and_names_are_ignored() {
         let ca = CertificateAuthority::generate("test", &System).expect("generate CA");
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
         let mut requested = CertificateParams::new(vec!["server.gantry".to_string()]).expect("a name");
         requested.distinguished_name.push(DnType::OrganizationName, "server");
         let csr = requested.serialize_request(&key).expect("a request");

@@ -117,7 +117,7 @@ mod tests {
     fn request(headers: &[(&str, &str)]) -> Parts {
         let mut builder = hyper::Request::post("/");
         for (name, value) in headers {
-            builder = builder.header(*name, *value);
+            builder = builder.header(*name, value.as_bytes());
         }
         builder.body(()).unwrap().into_parts().0
     }

@@ -76,5 +76,5 @@ pub(crate) fn cookie(rule: &IngressRule, replica: ReplicaId, client: ClientInfo)
             .max_age
             .map(|age| format!("; Max-Age={}", age.to_std().as_secs())),
     );
-    HeaderValue::try_from(cookie).ok()
+    HeaderValue::from_bytes(cookie.as_bytes()).ok()
 }

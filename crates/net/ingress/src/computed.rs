@@ -203,7 +203,7 @@ pub(crate) fn respond(spec: &DirectResponse, request: &Parts) -> Response<Server
     let body = if omits_body { String::new() } else { spec.body.clone() };
     let mut response = Response::new(ServerBody::text(Bytes::from(body)));
     *response.status_mut() = status;
-    if let Ok(value) = HeaderValue::try_from(spec.content_type.as_deref().unwrap_or("text/plain")) {
+    if let Ok(value) = HeaderValue::from_bytes(spec.content_type.as_deref().unwrap_or("text/plain").as_bytes()) {
         response.headers_mut().insert(CONTENT_TYPE, value);
     }
     response

@@ -68,7 +68,7 @@ fn has_wildcard(items: &[String]) -> bool {
 }
 
 fn list(items: &[impl std::borrow::Borrow<str>]) -> Option<HeaderValue> {
-    HeaderValue::try_from(items.join(", "))
+    HeaderValue::from_bytes(items.join(", ").as_bytes())
         .ok()
         .filter(|list| !list.is_empty())
 }

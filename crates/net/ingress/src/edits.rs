@@ -34,7 +34,7 @@ impl HeaderEdits {
     /// Parses changes. Fails if one is invalid, or would write a header that only the ingress may write.
     pub(crate) fn new(changes: &HeaderChanges) -> Result<Self, HeaderError> {
         let name = |name: &str| HeaderName::try_from(name).map_err(|_| HeaderError::Name(name.to_string()));
-        let field = |(text, value): &(String, String)| match (name(text)?, HeaderValue::try_from(value)) {
+        let field = |(text, value): &(String, String)| match (name(text)?, HeaderValue::from_bytes(value.as_bytes())) {
             (name, _) if is_framing(name.as_str()) => Err(HeaderError::Reserved(name)),
             (name, Err(_)) => Err(HeaderError::Value(name)),
             (name, Ok(value)) => Ok((name, value)),

@@ -202,7 +202,7 @@ impl PageRequest<'_> {
         for (name, value) in [
             ("x-code", Some(HeaderValue::from(status.as_u16()))),
             ("x-format", self.request.parts.headers.get(ACCEPT).cloned()),
-            ("x-original-uri", HeaderValue::try_from(target).ok()),
+            ("x-original-uri", HeaderValue::from_bytes(target.as_ref()).ok()),
         ] {
             let name = HeaderName::from_static(name);
             edits.remove.push(name.clone());

@@ -125,7 +125,11 @@ impl Filters {
                 order: Order::new(mirror.denominator.into()),
             });
         }
-        let hsts = spec.hsts.as_deref().map(HeaderValue::try_from).transpose();
+        let hsts = spec
+            .hsts
+            .as_ref()
+            .map(|value| HeaderValue::from_bytes(value.as_bytes()))
+            .transpose();
         let backend = |spec: &WeightedBackend| Backend::new(spec, setting, index, snapshot);
         let page_backends = spec
             .error_pages

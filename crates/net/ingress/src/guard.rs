@@ -311,7 +311,7 @@ impl Guard<'_> {
         for (name, template) in DESCRIPTION {
             // A service that redirects by itself needs the whole URL, and oauth2-proxy would prefer this path.
             if name != "x-auth-request-redirect" || !spec.relays_denial {
-                let value = HeaderValue::try_from(self.expand(template)?).ok();
+                let value = HeaderValue::from_bytes(self.expand(template)?.as_bytes()).ok();
                 headers.extend(value.map(|value| (HeaderName::from_static(name), value)));
             }
         }
@@ -332,7 +332,8 @@ impl Guard<'_> {
         let is_relayed = sign_in.is_none() && spec.relays_denial && !head.status.is_informational();
         let mut response = match sign_in {
             Some(url) => {
-                let location = HeaderValue::try_from(self.expand(url)?).map_err(|_| ServiceError::Invalid)?;
+                let location =
+                    HeaderValue::from_bytes(self.expand(url)?.as_bytes()).map_err(|_| ServiceError::Invalid)?;
                 let mut response = text(StatusCode::FOUND, "");
                 response.headers_mut().insert(LOCATION, location);
                 response

@@ -727,7 +727,10 @@ impl UpgradeRequest {
 }
 
 fn redirection(status: u16, location: String) -> Response<ServerBody> {
-    let (Ok(status), Ok(location)) = (StatusCode::from_u16(status), HeaderValue::try_from(location)) else {
+    let (Ok(status), Ok(location)) = (
+        StatusCode::from_u16(status),
+        HeaderValue::try_from(location.into_bytes()),
+    ) else {
         return text(StatusCode::INTERNAL_SERVER_ERROR, "the route's redirect is invalid");
     };
     let mut response = text(status, "");

@@ -80,7 +80,7 @@ pub fn prepare(http: &mut HttpRequest, service: &Value, user: &Value) -> Result<
     for (name, value) in identity {
         let header = HeaderName::try_from(name.as_str())
             .ok()
-            .zip(HeaderValue::try_from(value.text("")).ok());
+            .zip(HeaderValue::from_bytes(value.text("").as_bytes()).ok());
         let (name, value) =
             header.ok_or_else(|| Status::bad_request(format!("the user has an invalid value for {name}")))?;
         headers.append(name, value);

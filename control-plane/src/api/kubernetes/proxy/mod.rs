@@ -176,7 +176,10 @@ pub fn prepare(http: &mut HttpRequest, host: &str, path: &str) -> Result<(), Sta
     }
     for (name, value) in replaced {
         headers.remove(name);
-        if let Some(value) = HeaderValue::try_from(value).ok().filter(|value| !value.is_empty()) {
+        if let Some(value) = HeaderValue::from_bytes(value.as_bytes())
+            .ok()
+            .filter(|value| !value.is_empty())
+        {
             headers.insert(name, value);
         }
     }

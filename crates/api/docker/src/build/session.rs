@@ -210,7 +210,9 @@ fn encode(metadata: Vec<(&'static str, Vec<String>)>) -> Option<HeaderMap> {
             headers.insert(marker, HeaderValue::from_static("1"));
         }
         for value in values {
-            headers.try_append(key, HeaderValue::try_from(value).ok()?).ok()?;
+            headers
+                .try_append(key, HeaderValue::from_bytes(value.as_bytes()).ok()?)
+                .ok()?;
         }
     }
     Some(headers)

@@ -81,7 +81,7 @@ impl Basic {
             users.extend(parsed.map_err(BasicSettingsError::Users)?);
         }
         let realm = spec.realm.replace('\\', r"\\").replace('"', "\\\"");
-        let challenge = HeaderValue::try_from(format!("Basic realm=\"{realm}\""));
+        let challenge = HeaderValue::from_bytes(format!("Basic realm=\"{realm}\"").as_bytes());
         let user_header = spec.user_header.as_deref().map(HeaderName::try_from).transpose();
         Ok(Self {
             users,
@@ -111,9 +111,11 @@ impl Basic {
         edits.remove.extend(self.strips_authorization.then_some(AUTHORIZATION));
         if let Some(name) = &self.user_header {
             edits.remove.push(name.clone());
-            edits
-                .append
-                .extend(HeaderValue::try_from(user).ok().map(|user| (name.clone(), user)));
+            edits.append.extend(
+                HeaderValue::from_bytes(user.as_ref())
+                    .ok()
+                    .map(|user| (name.clone(), user)),
+            );
         }
         Ok(edits)
     }

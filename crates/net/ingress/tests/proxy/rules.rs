@@ -161,6 +161,16 @@ fn no_spelling_of_a_path_avoids_a_rule_that_is_not_served() {
 }
 
 #[test]
+fn a_rule_can_set_a_header_that_is_not_ascii() {
+    let fixture = Fixture::new();
+    let mut rule = fixture.rule("/", 1);
+    rule.filters.request_headers.set = pairs(&[("x-office", "Zürich")]);
+    fixture.apply(vec![rule]);
+    assert_eq!(fixture.send("GET /", "").status, 200);
+    assert!(fixture.received().contains("x-office: Zürich"));
+}
+
+#[test]
 fn each_backend_gets_its_share_even_if_it_fails() {
     let fixture = Fixture::new();
     let mut shared = fixture.rule("/", 1);

@@ -233,11 +233,15 @@ impl Store {
                 GcNode::Manifest(digest) => state.catalog.parts(digest),
                 GcNode::Blob(_) | GcNode::Layer(_) => self.edges(&state.catalog, node),
             });
+            // Layers go first. After a crash in between, one without its blob could be used again, but not verified.
             for node in candidates.difference(&live) {
-                match node {
-                    GcNode::Blob(digest) => freed += self.blobs.remove(*digest)?,
-                    GcNode::Layer(chain) => victims.extend(self.move_layer_to_tmp(*chain)?),
-                    GcNode::Manifest(_) => {}
+                if let GcNode::Layer(chain) = node {
+                    victims.extend(self.move_layer_to_tmp(*chain)?);
+                }
+            }
+            for node in candidates.difference(&live) {
+                if let GcNode::Blob(digest) = node {
+                    freed += self.blobs.remove(*digest)?;
                 }
             }
         }

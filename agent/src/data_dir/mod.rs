@@ -2,7 +2,7 @@
 //!
 //! | path | contents |
 //! |---|---|
-//! | `CLUSTER_VERSIONS` | the range of the last agent that used the directory, which the next one must overlap |
+//! | `CLUSTER_VERSIONS` | the range of the last agent that used the directory, which the next one must overlap; see [`Disk::raise_version`] |
 //! | `LOCK` | ensures one agent per directory |
 //! | `identity/` | key and certificate, and the files of `membership` |
 //! | `servers.json` | last known server addresses |
@@ -36,7 +36,7 @@ use gantry_image_store::ImageConfig;
 use gantry_lifecycle::Machine;
 use gantry_model::assignment::{Assignment, ReplicaAssignment};
 use gantry_model::spec::{Container, DataKind, HealthCheck};
-use gantry_model::version::VersionRange;
+use gantry_model::version::{ClusterVersion, VersionRange};
 use gantry_model::{ApiError, ErrorCode, Name, ReplicaId};
 use gantry_sys::boot_id;
 use gantry_sys::process::is_locked_by_exiting_process;
@@ -156,7 +156,9 @@ impl Disk {
         gantry_pki::ensure_private_dir(data_dir)?;
         create_private_dir(run_dir).map_err(|error| io_error("create", run_dir, &error))?;
         let lock = lock(&data_dir.join("LOCK"))?;
-        if recorded != Some(versions) {
+        // The same build keeps a range that was narrowed.
+        let is_recorded = recorded.is_some_and(|recorded| recorded.max == versions.max && recorded.min >= versions.min);
+        if !is_recorded {
             let path = data_dir.join(VERSIONS_FILE);
             let written = write_atomic(&path, format!("{versions}\n").as_bytes(), WriteOptions::PRIVATE);
             written.map_err(|error| io_error("write", &path, &error))?;
@@ -176,6 +178,20 @@ impl Disk {
             tracing::warn!(%error, "failed to open the trash directory");
         }
         Ok(disk)
+    }
+
+    /// Records that the cluster is at `version`, so that files may have its formats. An agent that does not support it then refuses
+    /// the directory.
+    pub(crate) fn raise_version(&self, version: ClusterVersion) -> io::Result<()> {
+        let path = self.data_dir.join(VERSIONS_FILE);
+        let recorded: VersionRange = fs::read_to_string(&path)?.trim().parse().map_err(io::Error::other)?;
+        // An agent that is one version behind the cluster writes only its own formats.
+        let min = version.min(recorded.max);
+        if min <= recorded.min {
+            return Ok(());
+        }
+        let narrowed = VersionRange { min, ..recorded };
+        write_atomic(&path, format!("{narrowed}\n").as_bytes(), WriteOptions::PRIVATE)
     }
 
     /// Returns the data directory.
@@ -691,6 +707,21 @@ mod tests {
         };
         let opened = ["3", "4-5", "3-4", "3", "3-4", "4-5", "3"].map(opens);
         assert_eq!(opened, [true, false, true, true, true, true, false]);
+    }
+
+    #[test]
+    fn an_older_agent_is_refused_once_the_cluster_version_is_raised() {
+        let dir = tempfile::tempdir().expect("a temp dir");
+        let open = |range: &str| {
+            let versions = range.parse().expect("a range");
+            Disk::open(&dir.path().join("data"), &dir.path().join("run"), versions)
+        };
+        let raise = |version| open("3-4").expect("opened").raise_version(ClusterVersion(version));
+        raise(3).expect("recorded");
+        assert!(open("3").is_ok());
+        raise(4).expect("recorded");
+        assert!(open("3-4").is_ok());
+        assert!(open("3").is_err());
     }
 
     #[test]

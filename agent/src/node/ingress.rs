@@ -18,6 +18,7 @@ use gantry_ingress::process::Handle;
 use gantry_ingress::{Report, ResponseCounts, SnapshotDelta, with_source};
 use gantry_model::ServiceId;
 use gantry_model::demand::Flow;
+use gantry_model::trial::Evidence;
 use tokio::sync::{Mutex, watch};
 
 use crate::config::AgentConfig;
@@ -37,6 +38,8 @@ pub struct NodeIngress {
     state: Mutex<State>,
     /// Follows the process of `state`, which is locked for as long as an update takes.
     source: watch::Sender<Option<Arc<DemandSource>>>,
+    /// The services that are on trial.
+    pub(crate) trials: watch::Sender<BTreeSet<ServiceId>>,
 }
 
 /// A process whose demand is measured.
@@ -82,6 +85,7 @@ impl NodeIngress {
             selection: std::sync::Mutex::default(),
             state: Mutex::default(),
             source: watch::Sender::new(None),
+            trials: watch::Sender::default(),
         }
     }
 
@@ -152,6 +156,9 @@ impl NodeIngress {
         let Some(spec) = &self.spec else { return true };
         let (content, has_external_hosts) = {
             let selection = self.select(cluster_view);
+            if *self.trials.borrow() != *selection.trials() {
+                self.trials.send_replace(selection.trials().clone());
+            }
             (selection.content().clone(), selection.has_external_hosts())
         };
         let bridge = cluster_view.node.as_ref().and_then(|node| node.subnet.address(1));
@@ -215,6 +222,17 @@ impl NodeIngress {
             }
         }
         Some(flows)
+    }
+
+    /// Returns the evidence of trials since the previous call. There is none if the process does not respond.
+    pub async fn take_evidence(&self) -> BTreeMap<ServiceId, Vec<Evidence>> {
+        let Some(source) = self.source.borrow().clone() else {
+            return BTreeMap::new();
+        };
+        source.process.take_evidence().await.unwrap_or_else(|error| {
+            tracing::debug!(error = with_source(&error), "failed to read the evidence of trials");
+            BTreeMap::new()
+        })
     }
 
     /// Completes once a request has begun to wait for a wake-up since the last call of [`Self::take_demand`]. It also completes for a

@@ -11,6 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use gantry_model::demand::{DemandSample, UsageSample};
 use gantry_model::event::EventKind;
 use gantry_model::phase::{Observed, Phase};
+use gantry_model::trial::TrialReport;
 use gantry_model::usage_report::UsageReport;
 use gantry_model::{ReplicaId, ServiceId, Timestamp};
 use gantry_proto::internal::ReplicaWarning;
@@ -21,6 +22,9 @@ const WARNINGS_MAX: usize = 32;
 
 /// Maximum number of unsent samples of demand per frontend. Without a session, the oldest are dropped.
 const DEMAND_SAMPLES_MAX: usize = 4;
+
+/// Maximum number of unsent pieces of evidence per trial. Without a session, the oldest are dropped.
+const EVIDENCE_MAX: usize = 16;
 
 /// The latest status of each replica, and which statuses have not been sent yet.
 #[derive(Debug, Default)]
@@ -45,6 +49,8 @@ struct Inner {
     usage: BTreeMap<ReplicaId, UsageSample>,
     /// Recent demand per frontend in order of time, until sent.
     demand: BTreeMap<ServiceId, Vec<DemandSample>>,
+    /// The reports of trials, until sent.
+    trials: BTreeMap<ServiceId, TrialReport>,
     /// The latest usage of the node, which a new leader needs again.
     load: Option<UsageReport>,
     is_load_sent: bool,
@@ -258,10 +264,29 @@ impl StatusOutbox {
         }
     }
 
-    /// Returns whether a sample of demand has not been sent.
+    /// Queues the report of a trial.
+    pub fn add_trial(&self, service: ServiceId, report: TrialReport) {
+        let mut inner = self.lock();
+        let unsent = inner.trials.entry(service).or_default();
+        unsent.recent_requests = report.recent_requests;
+        unsent.evidence.extend(report.evidence);
+        let excess = unsent.evidence.len().saturating_sub(EVIDENCE_MAX);
+        unsent.evidence.drain(..excess);
+        drop(inner);
+        self.changed.notify_one();
+    }
+
+    /// Takes the unsent reports of trials.
+    #[must_use]
+    pub fn take_trials(&self) -> BTreeMap<ServiceId, TrialReport> {
+        std::mem::take(&mut self.lock().trials)
+    }
+
+    /// Returns whether a sample of demand or the report of a trial has not been sent.
     #[must_use]
     pub fn has_demand(&self) -> bool {
-        !self.lock().demand.is_empty()
+        let inner = self.lock();
+        !inner.demand.is_empty() || !inner.trials.is_empty()
     }
 
     /// Records the usage of the node.

@@ -19,6 +19,7 @@ use std::sync::atomic::Ordering;
 use gantry_env::{Env, System};
 use gantry_model::ErrorCode;
 use gantry_model::object::{NodeCondition, NodeFacts};
+use gantry_model::version::ClusterVersion;
 use gantry_proto::api;
 use gantry_proto::internal::Hello;
 use gantry_rpc::session::{SessionDialer, SessionLink};
@@ -215,6 +216,10 @@ impl Session {
         }
         if self.verification.is_some() {
             return ControlFlow::Break(());
+        }
+        let version = ClusterVersion(link.welcome().cluster_version);
+        if let Err(error) = self.shared.on_disk(move |disk| disk.raise_version(version)).await {
+            tracing::warn!(%error, "failed to record the cluster version");
         }
         self.epoch += 1;
         self.opened.send_replace(self.epoch);

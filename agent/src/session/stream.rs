@@ -6,6 +6,7 @@ use gantry_lifecycle::Update;
 use gantry_model::assignment_digest::BucketMask;
 use gantry_model::demand::{DemandSample, UsageSample};
 use gantry_model::spec::Usage;
+use gantry_model::trial::TrialReport;
 use gantry_model::usage_report::UsageReport;
 use gantry_model::{ApiError, DurationMs, ReplicaId, ServiceId, Timestamp};
 use gantry_proto::Convert;
@@ -240,13 +241,15 @@ impl<'a> SessionStream<'a> {
     fn send_metrics(&mut self) -> Result<(), SessionLoss> {
         let (usage, demand) = self.shared.outbox.take_metrics();
         let load = self.shared.outbox.take_load().as_ref().map(node_load);
-        if usage.is_empty() && demand.is_empty() && load.is_none() {
+        let trials = self.shared.outbox.take_trials();
+        if usage.is_empty() && demand.is_empty() && trials.is_empty() && load.is_none() {
             return Ok(());
         }
         let report = internal::MetricsReport {
             items: usage.iter().map(sample_item).collect(),
             demand: demand.iter().flat_map(demand_items).collect(),
             load,
+            trials: trials.iter().map(trial_item).collect(),
         };
         self.link.send(agent_message::Message::MetricsReport(report))
     }
@@ -338,6 +341,13 @@ fn demand_items((frontend, samples): (&ServiceId, &Vec<DemandSample>)) -> Vec<in
         sample: Some(sample.to_proto()),
     };
     samples.iter().map(item).collect()
+}
+
+fn trial_item((service, report): (&ServiceId, &TrialReport)) -> internal::ServiceTrial {
+    internal::ServiceTrial {
+        service: service.0,
+        report: Some(report.to_proto()),
+    }
 }
 
 fn status_item(reports: StatusUpdate) -> StatusItem {

@@ -31,6 +31,10 @@ fn record() -> Record {
 }
 
 fn set() -> Vec<Assignment> {
+    let split = json!({
+        "percent": 0, "replicas": [2], "neighbors": [1], "trial": { "revision": 2, "attempt": 0, "share_ppm": 40_000 },
+        "held": [{ "replica": 2, "node": 1, "address": "10.128.0.3", "slot": { "index": 1 } }],
+    });
     let others = json!([
         { "item": "peer", "id": 2, "name": "beta", "subnet": "10.128.1.0/24", "address": "192.0.2.2", "port": 7601 },
         {
@@ -39,6 +43,7 @@ fn set() -> Vec<Assignment> {
             "ports": [{ "published": 8080, "protocol": "tcp", "target": 80, "mode": "ingress" }],
             "endpoints": [{ "replica": 1, "node": 1, "address": "10.128.0.2", "slot": { "index": 1 } }],
             "hosts": [{ "replica": 1, "address": "10.128.0.2", "slot": { "index": 1 }, "hostname": "web-1" }],
+            "ingress": { "rules": [], "split": split },
         },
         {
             "item": "data", "id": 3, "kind": "config", "namespace": "shop", "name": "site", "version": 1,
@@ -72,20 +77,24 @@ fn standalone() -> engine::record::Record {
     record
 }
 
-/// Asserts that a golden file is written back unchanged, and returns its text. `UPDATE_EXPECT=1` rewrites the file from the sample.
+/// Asserts that a golden file of each supported cluster version is written back unchanged, and returns the text of the latest.
+/// `UPDATE_EXPECT=1` rewrites that one from the sample.
 fn check<T: Serialize + DeserializeOwned>(name: &str, sample: &T) -> String {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo runs the tests");
-    let dir = Path::new(&package).join(format!("golden/v{}", ClusterVersion::LATEST));
-    let path = dir.join(name);
+    let dir = |version: ClusterVersion| Path::new(&package).join(format!("golden/v{version}"));
     let encode = |value: &T| serde_json::to_string_pretty(value).unwrap() + "\n";
     if std::env::var_os("UPDATE_EXPECT").is_some() {
-        fs::create_dir_all(&dir).unwrap();
-        fs::write(&path, encode(sample)).unwrap();
+        fs::create_dir_all(dir(ClusterVersion::LATEST)).unwrap();
+        fs::write(dir(ClusterVersion::LATEST).join(name), encode(sample)).unwrap();
     }
-    let text = fs::read_to_string(&path).expect("create the golden files with UPDATE_EXPECT=1");
-    let decoded: T = serde_json::from_str(&text).unwrap();
-    assert_eq!(encode(&decoded), text, "{}", path.display());
-    text
+    let [_, latest] = [ClusterVersion::OLDEST, ClusterVersion::LATEST].map(|version| {
+        let path = dir(version).join(name);
+        let text = fs::read_to_string(&path).expect("create the golden files with UPDATE_EXPECT=1");
+        let decoded: T = serde_json::from_str(&text).unwrap();
+        assert_eq!(encode(&decoded), text, "{}", path.display());
+        text
+    });
+    latest
 }
 
 #[test]

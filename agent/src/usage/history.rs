@@ -117,6 +117,14 @@ impl<K: Ord + Clone> History<K> {
         }
     }
 
+    /// Returns the sum of the first values of a series in the last `period`.
+    pub(super) fn recent_total(&self, key: &K, period: DurationMs) -> u32 {
+        let before = self.newest.saturating_sub(narrow(period.0 / self.step.0));
+        let points = self.series.get(key).into_iter().flatten().rev();
+        let recent = points.take_while(|(tick, _)| *tick > before);
+        recent.fold(0, |total: u32, (_, values)| total.saturating_add(values[0]))
+    }
+
     /// Iterates over the series, each with the ticks and values of its intervals.
     pub(super) fn series(&self) -> impl Iterator<Item = (&K, &VecDeque<(u32, Values)>)> {
         self.series.iter()

@@ -1,6 +1,6 @@
 //! Measures what replicas use and what the ingress serves, keeps the last hour in memory, and answers the queries of servers.
 //!
-//! **Invariant:** nothing is sent without a query, except the samples of services that are autoscaled or sleep, and what the [reporter] selects.
+//! **Invariant:** nothing is sent without a query, except the samples of services that are autoscaled, sleep or are on trial, and what the [reporter] selects.
 //! Out of scope: standalone containers, which belong to no namespace.
 
 mod autoscaling;
@@ -10,10 +10,13 @@ mod reporter;
 mod sampler;
 mod statistics;
 mod supply;
+mod trials;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use gantry_model::assignment::FrontendAssignment;
+use gantry_model::trial::RECENT_PERIOD;
 use gantry_model::{ApiError, DurationMs, Name, ReplicaId, Timestamp};
 use gantry_proto::api::{MeasuredNode, MeasuredService};
 use gantry_proto::internal::{PeakUsage, UsageQuery, UsageSums};
@@ -79,6 +82,7 @@ impl Recorder {
         tokio::join!(
             autoscaling,
             demand::measure(&self.shared),
+            trials::report(&self.shared, |frontend| self.recent_requests(frontend)),
             self.record_resources(),
             self.record_traffic(),
             self.report()
@@ -153,6 +157,11 @@ impl Recorder {
                 last = end;
             }
         }
+    }
+
+    fn recent_requests(&self, frontend: &FrontendAssignment) -> u32 {
+        let key = format!("{}/{}", frontend.namespace, frontend.name);
+        self.histories().fine_traffic.recent_total(&key, RECENT_PERIOD)
     }
 
     /// Waits for the next multiple of `step`, and returns the multiples after `last`. There are several if a sample was missed.

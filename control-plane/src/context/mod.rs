@@ -34,6 +34,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use gantry_env::{ClockHistory, Env};
 use gantry_leader::tasks::machines::Pool;
 use gantry_model::object::{ClusterConfig, ClusterRecord};
+use gantry_model::version::ClusterVersion;
 use gantry_model::{ApiError, DurationMs, ServerId};
 use gantry_proto::api::BackupScheduleReport;
 use gantry_raft::Replicated;
@@ -141,13 +142,15 @@ pub struct Components {
     pub machine_pools: Vec<Pool>,
 }
 
-/// Heartbeat interval and lease duration of nodes.
+/// The terms of a node's session, which ends when they change: the heartbeat interval, the lease duration and the cluster version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
     /// How often agents send heartbeats.
     pub heartbeat: DurationMs,
     /// How long a node counts as alive without a heartbeat.
     pub lease: DurationMs,
+    /// The cluster version, whose formats agents may write to their disks.
+    pub version: ClusterVersion,
 }
 
 impl Timing {
@@ -157,6 +160,7 @@ impl Timing {
         let read = |config: &ClusterConfig| Self {
             heartbeat: config.heartbeat,
             lease: config.lease,
+            version: config.version,
         };
         let cluster = state.cluster();
         cluster.map_or_else(|| read(&ClusterConfig::default()), |cluster| read(&cluster.config))

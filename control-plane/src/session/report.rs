@@ -7,11 +7,12 @@ use gantry_model::demand::{DemandSample, UsageSample};
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::spec::Usage;
+use gantry_model::trial::TrialReport;
 use gantry_model::usage_report::{Supply, UsageReport};
 use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu, Name, NodeId, ObjectRef, ReplicaId, ServiceId};
 use gantry_proto::Convert;
 use gantry_proto::internal::{
-    FrontendDemand, Inventory, MetricsReport, NodeLoad, ReplicaUsage, ReplicaWarning, Statuses,
+    FrontendDemand, Inventory, MetricsReport, NodeLoad, ReplicaUsage, ReplicaWarning, ServiceTrial, Statuses,
 };
 use gantry_state::{NewEvent, Op, State};
 
@@ -171,12 +172,20 @@ pub fn measured(state: &State, node: NodeId, measured: &MetricsReport) -> Vec<Me
             sample: DemandSample::from_proto(item.sample?).ok()?,
         })
     };
+    let trial = |item: &ServiceTrial| {
+        Some(MetricSample::Trial {
+            service: ServiceId(item.service),
+            node,
+            report: TrialReport::from_proto(item.report.clone()?).ok()?,
+        })
+    };
     let used = measured.items.iter().filter_map(used);
     let load = measured
         .load
         .as_ref()
         .map(|load| MetricSample::Load(node, usage_report(load)));
     used.chain(measured.demand.iter().filter_map(demand))
+        .chain(measured.trials.iter().filter_map(trial))
         .chain(load)
         .collect()
 }

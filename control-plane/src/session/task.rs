@@ -413,6 +413,7 @@ impl SessionTask {
             relays,
             spread_ms: nodes * SPREAD_US_PER_NODE / 1000,
             is_recovered: recovery::is_recent(&state, self.context.env.now()),
+            cluster_version: timing.version.0,
         })
     }
 
@@ -478,7 +479,10 @@ impl SessionTask {
             // The agent does not learn of this renewal, so it only keeps the node ready.
             self.session
                 .renew_lease(&state, now + RECONNECT_GRACE, &mut self.term.leases())?;
-            return Err(ApiError::unavailable("session", "the cluster's timing has changed"));
+            return Err(ApiError::unavailable(
+                "session",
+                "the cluster's timing or version has changed",
+            ));
         }
         let deadline = now + self.timing.lease;
         self.session.renew_lease(&state, deadline, &mut self.term.leases())?;
@@ -528,7 +532,7 @@ impl SessionTask {
             }
             Some(agent_message::Message::MetricsReport(measured)) => {
                 let peaks = measured.load.as_ref().map_or(0, |load| load.peaks.len());
-                let items = measured.items.len() + measured.demand.len() + peaks;
+                let items = measured.items.len() + measured.demand.len() + measured.trials.len() + peaks;
                 if self.admit(ReportKind::Metrics, report::size(&measured, items)).is_ok() {
                     self.term.report_metrics(report::measured(&state, self.node, &measured));
                 }

@@ -17,7 +17,7 @@ use crate::servers::{Cluster, Server};
 async fn a_server_that_is_too_old_cannot_join() {
     let mut cluster = Cluster::start(1).await;
     let mut old = Server::new();
-    let previous = ClusterVersion::LATEST.previous();
+    let previous = ClusterVersion::OLDEST.previous();
     old.versions = VersionRange {
         min: previous,
         max: previous,

@@ -1,5 +1,7 @@
 //! Rollout guarantees: dependency order on every apply, no dropped requests, and `--wait` returning with the outcome.
 
+mod trials;
+
 use std::path::Path;
 
 use gantry_tests::{

@@ -50,7 +50,7 @@ x-omitted:
     request_timeout requests requests_per_second required reserve restart restart_policy retries rollback_config rule
     runtime scale shm_size size sleep soft standby start start_interval start_period starting_deadline stateful
     stdin_open stop_grace_period stop_signal storage_opt strategy strip subnet succeeded success_threshold suspend tcp
-    timeout ttl tty uid ulimits update_config use_api_socket userns_mode uts verify weekly window yearly
+    timeout trial ttl tty uid ulimits update_config use_api_socket userns_mode uts verify weekly window yearly
     max_concurrency queue scale_down_after sleep_after follow versions rollback host_access
     body_buffer connect_timeout http_only idle_timeout partitioned retry_statuses retry_timeout same_site secure
     send_timeout transport

@@ -1,4 +1,4 @@
-//! Golden files of the stored format: a log, a vote and a snapshot of the current cluster version, in `golden/`.
+//! Golden files of the stored format: a log, a vote and a snapshot of each supported cluster version, in `golden/`.
 //!
 //! Re-encoding must give the same bytes, so that an accidental change of the format is noticed. `UPDATE_EXPECT=1` rewrites the files
 //! from `samples`.
@@ -131,7 +131,17 @@ fn assert_all_variants<'a, T: Serialize + DeserializeOwned + 'a>(values: impl It
 
 #[test]
 fn golden_files_are_read_and_written_unchanged() {
-    let dir = golden();
+    assert_complete(&check(&golden()));
+}
+
+/// Until the cluster version is raised, servers of the previous release must compute the same bytes.
+#[test]
+fn golden_files_of_the_oldest_version_are_read_and_written_unchanged() {
+    check(&package().join(format!("golden/v{}", ClusterVersion::OLDEST)));
+}
+
+/// Checks the files of one version, and returns its log.
+fn check(dir: &Path) -> Vec<Entry> {
     let read = |name: &str| fs::read(dir.join(name)).expect("create the golden files with UPDATE_EXPECT=1");
     let log = read("log");
     let vote = read("vote");
@@ -140,14 +150,14 @@ fn golden_files_are_read_and_written_unchanged() {
     assert!(encode_log(&entries) == log, "the log changed");
     assert_eq!(encode(&decode::<Vote>(&vote).unwrap()).unwrap(), vote);
 
-    let loaded = Snapshots::open(&dir, Keyring::default()).unwrap().1;
+    let loaded = Snapshots::open(dir, Keyring::default()).unwrap().1;
     let encoded = encode_snapshot(&loaded.meta, &loaded.state);
     assert!(encoded == snapshot, "the snapshot changed");
     // Servers of two builds would diverge.
     let (meta, state) = replay(&entries);
     let replayed = encode_snapshot(&meta, &state);
     assert!(replayed == snapshot, "the log has another effect");
-    assert_complete(&entries);
+    entries
 }
 
 fn assert_complete(entries: &[Entry]) {

@@ -277,7 +277,7 @@ impl<'a> PlanBuilder<'a> {
             created_at,
             assigned_at: Default::default(),
             desired_since: Default::default(),
-            held: strategy::holds(self.changed.as_ref().unwrap_or(self.service), revision),
+            held: strategy::holds(self.changed.as_ref().unwrap_or(self.service), slot, revision),
             is_watched: false,
             extra: ReplicaExtra {
                 is_initializer: initialization == Initialization::Due,
@@ -419,7 +419,8 @@ impl<'a> PlanBuilder<'a> {
         // Other nodes may not have learned yet that a shutdown has made the replica unready.
         let is_leaving = replica.is_active() && replica.observed.is_interrupted_by_shutdown();
         // A replica that is unhealthy is in the routes while no other is ready.
-        if replica.is_endpoint()
+        // A held one may get requests from the ingress.
+        if replica.is_ready()
             || is_leaving
             || crate::requirements::unhealthy::is_kept_unhealthy(self.view.state, replica)
         {
@@ -671,7 +672,8 @@ impl<'a> PlanBuilder<'a> {
             avoid,
             volumes_on,
             volumes,
-            prepared_on: predecessor::prepared_node(self.view.state, self.slot(slot), replica.revision),
+            prepared_on: predecessor::node_for_trial(self.service, replica, self.slot(slot))
+                .or_else(|| predecessor::prepared_node(self.view.state, self.slot(slot), replica.revision)),
             may_preempt: !self.was_preempted(replica) && replica.metadata().changes.node.is_none(),
         };
         predecessor::direct_successor(request, self.slot(slot))

@@ -68,7 +68,7 @@ pub use requirements::exclusive::is_exclusive;
 pub use requirements::job_results::{JobResults, has_failed};
 pub use requirements::retry::{Retry, completed, retry};
 pub use requirements::revisions::runnable_revisions;
-pub use requirements::strategy::available_at;
+pub use requirements::strategy::{available_at, canary_percent};
 pub use requirements::undone::is_executing;
 pub use requirements::unhealthy::is_kept_unhealthy;
 pub use rollouts::exposure::retain_exposure;

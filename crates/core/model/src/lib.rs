@@ -56,6 +56,7 @@ pub mod spec;
 pub mod system_ports;
 mod text_serde;
 pub mod token_bucket;
+pub mod trial;
 mod tunnel;
 mod units;
 pub mod url_path;

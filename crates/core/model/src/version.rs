@@ -22,7 +22,9 @@ impl ClusterVersion {
     /// The oldest version that this binary supports, that of release 0.1.0. Older data directories and backups are refused.
     pub const OLDEST: Self = Self(15);
     /// The newest version that this binary supports. Once it is released, a change of a stored format raises it; see `CONTRIBUTING.md`.
-    pub const LATEST: Self = Self(15);
+    pub const LATEST: Self = Self(16);
+    /// The version of release 0.2.0, from which rollouts have trials and growing batches.
+    pub const TRIALS: Self = Self(16);
 
     /// Returns the version before this one.
     #[must_use]

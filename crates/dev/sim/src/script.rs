@@ -11,6 +11,7 @@ mod reservations;
 mod stalls;
 mod steps;
 mod storage;
+mod trials;
 
 use std::collections::{BTreeMap, BTreeSet};
 

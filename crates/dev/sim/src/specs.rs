@@ -89,6 +89,19 @@ impl Behavior {
     }
 }
 
+/// The variable of a release that runs, but fails all its requests.
+pub const ERRORS_VARIABLE: &str = "FAILS_REQUESTS";
+
+/// Returns whether the replicas of a spec fail all their requests.
+#[must_use]
+pub fn fails_requests(spec: &ServiceSpec) -> bool {
+    spec.template.containers[0]
+        .spec
+        .environment
+        .text(ERRORS_VARIABLE)
+        .is_some()
+}
+
 /// Returns a minimal spec.
 #[must_use]
 pub fn plain(mode: Mode) -> ServiceSpec {
@@ -448,6 +461,8 @@ pub fn healed(spec: &ServiceSpec) -> ServiceSpec {
     healed.placement = Placement::default().into();
     healed.template.containers[0].resources = Resources::default();
     healed.ports.clear();
+    healed.ingress.clear();
+    healed.template.containers[0].spec.environment.remove(ERRORS_VARIABLE);
     if let RolloutEngine::Batches(config) = &mut *healed.update {
         config.strategy = RolloutStrategy::Rolling;
     }

@@ -61,6 +61,7 @@ const PURE: &[&str] = &[
     "gantry-state",
     "gantry-scheduler",
     "gantry-reconcile",
+    "gantry-verdict",
     "gantry-leader",
     "gantry-auth",
     "gantry-kube-objects",

@@ -150,7 +150,8 @@ impl Destination {
         let serving: Vec<(&Endpoint, u16)> = match mapping {
             Some(mapping) => frontend.mapped_backends(mapping).collect(),
             None => {
-                let endpoints = frontend.endpoints.iter();
+                let held = frontend.split().into_iter().flat_map(|split| &split.held);
+                let endpoints = frontend.endpoints.iter().chain(held);
                 endpoints
                     .filter_map(|endpoint| Some((endpoint, with_own_port(endpoint)?)))
                     .collect()

@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::access_log::AccessLog;
 use crate::budget::Account;
 use crate::demand::Demand;
+use crate::evidence::Trials;
 use crate::limits::Limits;
 use crate::protection::ProtectionState;
 use crate::server_tls::ClientPolicy;
@@ -30,6 +31,7 @@ pub(crate) struct Shared {
     pub(crate) any_client: ClientPolicy,
     pub(crate) protection: ProtectionState,
     pub(crate) demand: Arc<Demand>,
+    pub(crate) trials: Arc<Trials>,
     /// Cancelled once no further table is to be expected.
     pub(crate) updates_ended: CancellationToken,
     pub(crate) log: Option<AccessLog>,

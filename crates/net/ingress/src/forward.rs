@@ -26,6 +26,7 @@ use tokio::time::Sleep;
 
 use crate::backends::Backend;
 use crate::delivery::Delivery;
+use crate::evidence::Ending;
 use crate::headers::{self, Outgoing};
 use crate::http1::{Connection, ExchangeError, Timeouts};
 use crate::intake::Intake;
@@ -39,6 +40,10 @@ use crate::transport::Reader;
 use crate::upstream::{ConnectError, Lease, Upstream, micros};
 use crate::with_source;
 use crate::worker::Worker;
+
+/// The gRPC statuses that OpenTelemetry's semantic conventions count as errors of a server: unknown, deadline exceeded, unimplemented,
+/// internal, unavailable and data loss.
+const GRPC_SERVER_ERRORS: [&str; 6] = ["2", "4", "12", "13", "14", "15"];
 
 /// The reason why there is no response.
 #[derive(Debug, thiserror::Error)]
@@ -238,6 +243,10 @@ pub(crate) async fn forward(
         }
         history.latest = Some((lease.replica(), history.tried.len() + 1));
         let upstream = Rc::clone(lease.upstream());
+        // With a cookie, a client could choose the revision that its failures count against.
+        let is_drawn = history.tried.is_empty() && forwarding.sticky != Some(upstream.replica());
+        let observer = history.ticket.observer.take().filter(|_| is_drawn);
+        let mut observation = observer.map(|observer| observer.start(upstream.replica(), now_us));
         let pending = PendingResponse {
             forwarding,
             lease: Some(lease),
@@ -258,6 +267,9 @@ pub(crate) async fn forward(
         // This comes before the end of the lease, which passes the replica on to a waiting request.
         record_health(worker, &upstream, &result);
         let now_us = (worker.clock)();
+        if let Some(observation) = &mut observation {
+            observation.end(ending_of(&result, forwarding.request.parts.uri.path()), now_us);
+        }
         let lease = pending.into_lease().responded(now_us, policy.transport.idle_timeout);
         let has_retries = policy.has_retries(history, now_us);
         match result {
@@ -337,6 +349,23 @@ fn is_failure(response: &Response<ReplicaBody>) -> bool {
     response.status().is_server_error()
         || response.status() == StatusCode::TOO_MANY_REQUESTS
         || (matches!(response.body(), ReplicaBody::Http2(_)) && has_grpc_error())
+}
+
+/// Returns how an attempt counts in a trial. A response that blames the client is a success.
+fn ending_of<'a>(result: &Result<Response<ReplicaBody>, AttemptError>, path: &'a str) -> Ending<'a> {
+    let is_server_error = |response: &Response<ReplicaBody>| {
+        let grpc_status = response.headers().get("grpc-status");
+        response.status().is_server_error()
+            || grpc_status.is_some_and(|status| GRPC_SERVER_ERRORS.iter().any(|error| status == error))
+    };
+    match result {
+        Ok(response) if !is_server_error(response) => Ending::Success,
+        Ok(_)
+        | Err(AttemptError::Unreachable(_) | AttemptError::Lost | AttemptError::Failed(ForwardError::TimedOut)) => {
+            Ending::Failure(path)
+        }
+        Err(AttemptError::Stale | AttemptError::Failed(_)) => Ending::Unrelated,
+    }
 }
 
 /// The lease of a request that waits for its response.

@@ -14,6 +14,7 @@ use gantry_model::ServiceId;
 use gantry_model::demand::Flow;
 use gantry_model::net::Cidr;
 use gantry_model::spec::Protocol;
+use gantry_model::trial::Evidence;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -24,6 +25,7 @@ use crate::certificates::Certificates;
 use crate::context::Shared;
 use crate::demand::Demand;
 use crate::event_loop::{self, Command, Position};
+use crate::evidence::Trials;
 use crate::limits::{Limits, WORKERS_MAX};
 use crate::protection::ProtectionState;
 use crate::server_tls::ClientPolicy;
@@ -112,6 +114,7 @@ impl Ingress {
         let spool_dir = config.spool_dir.clone().unwrap_or_else(std::env::temp_dir);
         let common = Arc::new(Shared {
             demand: Arc::new(Demand::new(Arc::clone(&env))),
+            trials: Arc::new(Trials::new(Arc::clone(&env))),
             env,
             limits: config.limits.clone(),
             trusted: config.trusted.clone(),
@@ -278,6 +281,12 @@ impl Ingress {
     #[must_use]
     pub fn take_responses(&self) -> ResponseCounts {
         self.table().take_responses()
+    }
+
+    /// Returns the evidence since the previous call, of the services that are on trial.
+    #[must_use]
+    pub fn take_evidence(&self) -> BTreeMap<ServiceId, Vec<Evidence>> {
+        self.common.trials.take()
     }
 
     /// Returns the flows since the previous call, of the frontends that have a demand policy and are not idle.

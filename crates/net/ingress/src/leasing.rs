@@ -13,6 +13,7 @@ use hyper::http::request::Parts;
 
 use crate::backends::Backend;
 use crate::demand::{Claim, Counting, Place};
+use crate::evidence::Observer;
 use crate::load::ReplicaLoad;
 use crate::probe::is_probe;
 use crate::routing::{BackendHint, Pool, Turn};
@@ -72,6 +73,8 @@ pub(crate) struct Ticket {
     arrived_us: Option<u64>,
     /// The policy under which it has last asked.
     policy: DemandPolicy,
+    /// What counts its result, if the frontend is on trial.
+    pub(crate) observer: Option<Rc<Observer>>,
     has_waited: bool,
     has_paused: bool,
     must_pause: bool,
@@ -155,6 +158,7 @@ impl LeaseRequest<'_> {
     /// Brings the ticket up to date, and returns how the request counts.
     fn count(&self, pool: &Pool, ticket: &mut Ticket, now_us: u64) -> Counting {
         ticket.policy = pool.policy;
+        ticket.observer.clone_from(&pool.observer);
         let Some(queue) = &pool.queue else {
             return Counting::Arrival;
         };
@@ -330,6 +334,7 @@ impl Waiting<'_> {
         if !Rc::ptr_eq(&pool, &self.pool) {
             self.turn = pool.next_turn(self.request.hint((self.request.worker.clock)()));
             self.ticket.policy = pool.policy;
+            self.ticket.observer.clone_from(&pool.observer);
             self.resume_us = 0;
             self.pool = pool;
         }

@@ -44,6 +44,7 @@ mod encoder;
 mod error_log;
 mod error_page;
 mod event_loop;
+mod evidence;
 mod external_client;
 mod filters;
 mod forward;

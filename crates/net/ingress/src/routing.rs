@@ -10,9 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gantry_dialer::Dialer;
-use gantry_model::assignment::FrontendAssignment;
+use gantry_model::assignment::{FrontendAssignment, TrafficSplit};
 use gantry_model::demand::DemandPolicy;
+use gantry_model::id_map::mix;
 use gantry_model::spec::UpstreamProtocol;
+use gantry_model::trial::{SHARE_ALL, TrialStep};
 use gantry_model::{ReplicaId, ServiceId};
 use tokio::sync::{Notify, Semaphore};
 
@@ -20,6 +22,7 @@ use crate::affinity;
 use crate::backend_tls::BackendTls;
 use crate::backends::{Backend, Destination};
 use crate::demand::{Demand, Queue};
+use crate::evidence::{Observer, Trials};
 use crate::limits::LONG_IDLE_MAX;
 use crate::load::{ReplicaLoad, least_loaded};
 use crate::snapshot::external_name;
@@ -50,6 +53,7 @@ pub(crate) struct Routing {
     /// Notifies its waiters of each new table.
     pub(crate) changed: Notify,
     demand: Arc<Demand>,
+    trials: Arc<Trials>,
     pools: RefCell<HashMap<Arc<Destination>, Rc<Pool>>>,
     upstreams: RefCell<HashMap<UpstreamKey, Rc<Upstream>>>,
     /// Has a permit for each byte.
@@ -65,16 +69,69 @@ pub(crate) struct Pool {
     pub(crate) queue: Option<Arc<Queue>>,
     /// That policy, or else the default, which neither holds nor limits requests.
     pub(crate) policy: DemandPolicy,
-    /// The number of the frontend's endpoints, of which the destination may have fewer.
+    /// Set while the requests are evidence for a trial.
+    pub(crate) observer: Option<Rc<Observer>>,
+    /// The number of the frontend's endpoints and held replicas, of which the destination may have fewer.
     pub(crate) endpoints: usize,
     /// Each with whether it runs the canary revision.
     upstreams: Vec<(Rc<Upstream>, bool)>,
-    canary_percent: Option<u32>,
+    share: Option<Share>,
     /// The round-robin position.
     cursor: Cell<usize>,
-    /// Accumulated canary credit, in percent of a request.
-    canary_credit: Cell<u32>,
     used_us: Cell<u64>,
+}
+
+/// Selects the requests that go to the new revision.
+enum Share {
+    /// Exactly this percentage. The credit is in percent of a request.
+    Canary { percent: u32, credit: Cell<u32> },
+    /// A random sample, because a verdict must not depend on the order of a client's requests. `random` is the state of the generator.
+    Trial {
+        step: TrialStep,
+        random: Cell<u64>,
+        trials: Arc<Trials>,
+    },
+}
+
+impl Share {
+    fn of(split: &TrafficSplit, trials: &Arc<Trials>) -> Self {
+        match split.trial {
+            Some(step) => Self::Trial {
+                step,
+                random: trials.random_seed().into(),
+                trials: Arc::clone(trials),
+            },
+            None => Self::Canary {
+                percent: split.percent,
+                credit: Cell::new(0),
+            },
+        }
+    }
+
+    fn includes_next(&self, now_us: u64) -> bool {
+        match self {
+            Self::Canary { percent, credit } => {
+                let sum = credit.get() + (*percent).min(100);
+                credit.set(sum % 100);
+                sum >= 100
+            }
+            Self::Trial { random, .. } => {
+                random.update(mix);
+                self.includes_hash(random.get(), now_us)
+            }
+        }
+    }
+
+    fn includes_hash(&self, hash: u64, now_us: u64) -> bool {
+        match self {
+            Self::Canary { percent, .. } => hash % 100 < u64::from(*percent),
+            // Each attempt gets other clients, so that one whose requests always fail does not fail both.
+            Self::Trial { step, trials, .. } => {
+                trials.is_watched(now_us)
+                    && mix(hash ^ mix(step.attempt.into())) % u64::from(SHARE_ALL) < u64::from(step.share_ppm)
+            }
+        }
+    }
 }
 
 /// The input of backend selection.
@@ -98,11 +155,12 @@ pub(crate) struct Turn {
 }
 
 impl Routing {
-    pub(crate) fn new(demand: Arc<Demand>) -> Self {
+    pub(crate) fn new(demand: Arc<Demand>, trials: Arc<Trials>) -> Self {
         Self {
             table: RefCell::default(),
             changed: Notify::new(),
             demand,
+            trials,
             pools: RefCell::default(),
             upstreams: RefCell::default(),
             mirror_memory: Arc::new(Semaphore::new(MIRROR_BYTES_MAX)),
@@ -169,7 +227,7 @@ impl Routing {
         let Some(addresses) = destination.addresses(frontend) else {
             return Some(Pool::default());
         };
-        let split = frontend.ingress.as_ref().and_then(|ingress| ingress.split.as_ref());
+        let split = frontend.split();
         let queue = self.queue_of(frontend);
         let mut upstreams = self.upstreams.borrow_mut();
         let own = addresses.into_iter().map(|address| {
@@ -194,15 +252,20 @@ impl Routing {
             let is_canary = split.is_some_and(|split| split.replicas.contains(&address.replica));
             (Rc::clone(upstream), is_canary)
         });
-        Some(Pool {
+        let mut pool = Pool {
             has_port: true,
             upstreams: own.collect(),
             queue,
             policy: frontend.demand.as_deref().copied().unwrap_or_default(),
-            endpoints: frontend.endpoints.len(),
-            canary_percent: split.map(|split| split.percent),
+            endpoints: frontend.endpoints.len() + split.map_or(0, |split| split.held.len()),
+            share: split.map(|split| Share::of(split, &self.trials)),
             ..Pool::default()
-        })
+        };
+        // A rule that only one revision serves compares nothing. Before there is a share, the old revision's requests are the baseline.
+        let compared = split.filter(|split| split.held.is_empty() || pool.has_both_revisions());
+        let observer = compared.and_then(|split| self.trials.observer(frontend.id, split));
+        pool.observer = observer.map(Rc::new);
+        Some(pool)
     }
 
     /// Closes the connections that have been idle for longer than `idle_timeout`, and forgets what is no longer used.
@@ -222,9 +285,11 @@ impl UpstreamKey {
     fn is_of(&self, frontend: &FrontendAssignment) -> bool {
         match (&self.external_name, external_name(frontend)) {
             (None, None) => {
-                let endpoints = &frontend.endpoints;
-                let found = endpoints.binary_search_by_key(&self.replica, |endpoint| endpoint.replica);
-                found.is_ok_and(|index| self.address.ip() == endpoints[index].address)
+                let held = frontend.split().map(|split| &split.held);
+                held.into_iter().chain([&frontend.endpoints]).any(|endpoints| {
+                    let found = endpoints.binary_search_by_key(&self.replica, |endpoint| endpoint.replica);
+                    found.is_ok_and(|index| self.address.ip() == endpoints[index].address)
+                })
             }
             (own, name) => own.as_deref() == name,
         }
@@ -258,8 +323,10 @@ impl Pool {
             return Turn { first, group: None };
         }
         self.cursor.set(first.wrapping_add(1));
-        let group = if hint.tried.is_empty() { self.group() } else { None };
-        Turn { first, group }
+        Turn {
+            first,
+            group: self.group(hint),
+        }
     }
 
     /// Picks the least loaded of the candidates, if the policy lets it take another request.
@@ -306,8 +373,9 @@ impl Pool {
     fn by_hash(&self, hint: BackendHint<'_>) -> Option<&Rc<Upstream>> {
         let hash = hint.hash?;
         let wants_canary = self
-            .canary_percent
-            .is_some_and(|percent| hash % 100 < u64::from(percent));
+            .share
+            .as_ref()
+            .is_some_and(|share| share.includes_hash(hash, hint.now_us));
         let (best, _) = self
             .upstreams
             .iter()
@@ -328,16 +396,19 @@ impl Pool {
         (!own.is_cooling_down(hint.now_us)).then_some(own)
     }
 
-    /// Returns whether the next request goes to a canary, or `None` if there is no traffic split.
-    fn group(&self) -> Option<bool> {
-        let percent = self.canary_percent?;
-        let canaries = self.upstreams.iter().filter(|(_, is_canary)| *is_canary).count();
-        if canaries == 0 || canaries == self.upstreams.len() {
-            return None;
+    /// Returns whether the next request goes to a canary, or `None` if any replica will do.
+    fn group(&self, hint: BackendHint<'_>) -> Option<bool> {
+        let share = self.share.as_ref().filter(|_| self.has_both_revisions())?;
+        match share {
+            _ if hint.tried.is_empty() => Some(share.includes_next(hint.now_us)),
+            Share::Trial { .. } => Some(false),
+            Share::Canary { .. } => None,
         }
-        let canary_credit = self.canary_credit.get() + percent.min(100);
-        self.canary_credit.set(canary_credit % 100);
-        Some(canary_credit >= 100)
+    }
+
+    fn has_both_revisions(&self) -> bool {
+        let has = |group| self.upstreams.iter().any(|(_, is_canary)| *is_canary == group);
+        has(true) && has(false)
     }
 }
 
@@ -359,7 +430,10 @@ mod tests {
         };
         Pool {
             upstreams: backends.iter().map(upstream).collect(),
-            canary_percent,
+            share: canary_percent.map(|percent| Share::Canary {
+                percent,
+                credit: Cell::new(0),
+            }),
             ..Pool::default()
         }
     }

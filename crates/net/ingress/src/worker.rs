@@ -36,7 +36,7 @@ impl Worker {
         let clock: Rc<dyn Fn() -> u64> = Rc::new(move || env.monotonic_us());
         Self {
             slots: Rc::new(Slots::new(Arc::clone(&common), workers)),
-            routing: Routing::new(Arc::clone(&common.demand)),
+            routing: Routing::new(Arc::clone(&common.demand), Arc::clone(&common.trials)),
             common,
             external: ExternalClient::default(),
             shares: Shares::new(Rc::clone(&clock)),

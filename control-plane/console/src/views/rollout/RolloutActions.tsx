@@ -1,7 +1,7 @@
 // Pauses, resumes, promotes, aborts and rolls back. Which of them apply is the server's decision alone.
 
 import { Cluster, ControlRolloutRequest_Action as Action } from "@proto/cluster_pb";
-import { RolloutKind } from "@proto/service_pb";
+import { RolloutKind, TrialVerdict } from "@proto/service_pb";
 import { ChevronsRight, OctagonX, Pause, Play, StepForward, Undo2 } from "lucide-react";
 import { lazy, Suspense, type ComponentProps } from "react";
 import { useCan } from "@/api/access";
@@ -29,12 +29,21 @@ function offers({ detail: { rollout }, summary: { name } }: ServiceProps): Offer
     body: <p>Every replica returns to revision {rollout?.from}.</p>,
     danger: true,
   };
-  const resume = rollout?.pausedByUser ? { variant: "primary" as const } : { confirm: ignore };
+  const override = {
+    title: `Override the trial of ${name}?`,
+    body: <p>Revision {rollout?.to} has not passed its trial. It replaces the old replicas regardless.</p>,
+    danger: true,
+  };
+  const hasFailedTrial = rollout?.trial?.verdict === TrialVerdict.FAILED;
+  const isOnTrial = hasFailedTrial || (rollout?.trial !== undefined && rollout.trial.verdict === undefined);
+  const promote = isOnTrial ? { confirm: override } : { variant: "primary" as const };
+  // Resuming repeats a failed trial, and so ignores nothing.
+  const resume = rollout?.pausedByUser || hasFailedTrial ? { variant: "primary" as const } : { confirm: ignore };
   return [
     { action: Action.PAUSE, children: "Pause", icon: Pause, done: "Rollout paused" },
     { action: Action.ABORT, children: "Abort", icon: OctagonX, done: "Rollout aborted", confirm: abort },
     { action: Action.PROMOTE_ALL, children: "Promote all", icon: ChevronsRight, done: "Promoted", confirm: skip },
-    { action: Action.PROMOTE, children: "Promote", icon: StepForward, done: "Promoted", variant: "primary" },
+    { action: Action.PROMOTE, children: "Promote", icon: StepForward, done: "Promoted", ...promote },
     { action: Action.RESUME, children: "Resume", icon: Play, done: "Rollout resumed", ...resume },
   ];
 }

@@ -1,6 +1,6 @@
 // A rollout as it happens: its progress, the actions that apply to it, and its time line.
 
-import { RolloutKind, RolloutState, type Rollout } from "@proto/service_pb";
+import { RolloutKind, RolloutState, TrialVerdict, type Rollout, type Trial } from "@proto/service_pb";
 import type { RevisionSummary } from "@proto/summaries_pb";
 import { ArrowRight, Check } from "lucide-react";
 import { Link } from "wouter";
@@ -71,8 +71,29 @@ function Progress({ rollout, detail, summary }: ServiceProps & { rollout: Rollou
         <Shares revisions={detail.revisions} target={to} desired={summary.replicas?.desired ?? 0} />
         {detail.stages > 0 && <Stages rollout={rollout} count={detail.stages} />}
       </div>
+      {rollout.trial && <TrialLine trial={rollout.trial} />}
       {note && <p className="muted">{capitalize(note)}</p>}
     </Card>
+  );
+}
+
+const VERDICTS: Record<TrialVerdict, [string, Tone]> = {
+  [TrialVerdict.UNSPECIFIED]: ["On trial", "info"],
+  [TrialVerdict.PASSED]: ["Trial passed", "ok"],
+  [TrialVerdict.NOT_JUDGED]: ["Not judged", "neutral"],
+  [TrialVerdict.FAILED]: ["Trial failed", "warn"],
+  [TrialVerdict.OVERRIDDEN]: ["Trial overridden", "warn"],
+};
+
+/** The verdict or the current share, and the figures of both revisions. */
+function TrialLine({ trial: { verdict, sharePpm, summary } }: { trial: Trial }) {
+  const [label, tone] = VERDICTS[verdict ?? TrialVerdict.UNSPECIFIED] ?? VERDICTS[TrialVerdict.UNSPECIFIED];
+  const percent = Number((sharePpm / 10_000).toPrecision(2));
+  return (
+    <p className="row wrap">
+      <Badge tone={tone}>{verdict === undefined ? `${label} with ${percent} % of the requests` : label}</Badge>
+      <span className="muted">{capitalize(summary)}</span>
+    </p>
   );
 }
 

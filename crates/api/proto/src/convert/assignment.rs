@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use bytes::Bytes;
 use gantry_model::net::Ipv4Net;
-use gantry_model::{KeyEpoch, assignment, object, spec};
+use gantry_model::{KeyEpoch, assignment, object, spec, trial};
 
 use super::{Convert, DecodeError, field, long_name};
 use crate::internal;
@@ -58,6 +58,14 @@ message! { assignment::GatewayAssignment => internal::GatewayAssignment {
 } }
 
 message! { assignment::TrafficSplit => internal::TrafficSplit }
+
+message! { trial::TrialStep => internal::TrialStep }
+
+message! { trial::TrialReport => internal::TrialReport }
+
+message! { trial::Evidence => internal::Evidence }
+
+message! { trial::Outcomes => internal::Outcomes }
 
 message! { assignment::FrontendDelta => internal::FrontendDelta }
 

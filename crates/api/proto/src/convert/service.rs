@@ -16,6 +16,10 @@ message! { object::ServiceNetwork => api::ServiceNetwork }
 
 message! { object::Rollout => api::Rollout }
 
+message! { gantry_model::trial::Trial => api::Trial }
+
+enumeration! { gantry_model::trial::TrialVerdict => api::TrialVerdict { Passed, NotJudged, Failed, Overridden } }
+
 message! { object::JobStatus => api::JobStatus }
 
 message! { object::CertificateStatus => api::CertificateStatus }

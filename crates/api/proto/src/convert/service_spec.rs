@@ -45,6 +45,8 @@ message! { spec::UpdateConfig => api::UpdateConfig {
     allow_downtime = Self::default().allow_downtime,
     progress_deadline as progress_deadline_ms = Self::default().progress_deadline,
     strategy,
+    has_fixed_pace,
+    skips_trial,
 } }
 
 message! { spec::RolloutLimits => api::RolloutLimits }

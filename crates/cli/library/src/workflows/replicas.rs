@@ -292,13 +292,13 @@ fn status(replica: &Replica, now: Timestamp) -> String {
         (Phase::Running, Health::None | Health::Healthy) if !awaited.is_empty() => {
             format!(" (not ready: {})", awaited.join(", "))
         }
-        (Phase::Running, Health::Healthy) if replica.held => " (healthy, held: no traffic yet)".to_string(),
+        (Phase::Running, Health::Healthy) if replica.held => " (healthy, held by the rollout)".to_string(),
         (Phase::Running, Health::Healthy) => " (healthy)".to_string(),
         (Phase::Running, Health::Unhealthy) => " (unhealthy)".to_string(),
         (Phase::Running, Health::Starting) => " (health: starting)".to_string(),
         (Phase::Running, Health::None) if !observed.ready => " (not ready)".to_string(),
         // The rollout has not switched traffic to this replica yet.
-        (Phase::Running, Health::None) if replica.held => " (held: no traffic yet)".to_string(),
+        (Phase::Running, Health::None) if replica.held => " (held by the rollout)".to_string(),
         (Phase::Failed, _) => observed.last_exit.map(|exit| exit_suffix(&exit)).unwrap_or_default(),
         _ => String::new(),
     };

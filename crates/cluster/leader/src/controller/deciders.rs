@@ -1,5 +1,5 @@
 //! The deciders, which change what the services should be before the controller reconciles them: where their volumes are, and how
-//! many replicas run, of which size and on which nodes.
+//! many replicas run, of which size and on which nodes, and how many requests a new revision gets.
 //!
 //! They take turns in the order of [`List::in_order`]. The first that has something to write gets the transaction, so each decides
 //! from a state that includes the decisions of the others. The next pass reconciles the consequences.
@@ -24,6 +24,7 @@ use crate::tasks::autoscale::{Autoscaler, MetricSample};
 use crate::tasks::rebalance::{Rebalancer, TargetChecks};
 use crate::tasks::resize::Resizer;
 use crate::tasks::sleep::Sleeper;
+use crate::tasks::trials::Trials;
 use crate::tasks::usage::UsageTracker;
 use crate::volume_moves::VolumeMover;
 
@@ -112,6 +113,7 @@ struct List {
     mover: VolumeMover,
     attacher: Attacher,
     sleeper: Sleeper,
+    trials: Trials,
     resizer: Resizer,
     reliever: Reliever,
     autoscaler: Autoscaler,
@@ -120,13 +122,15 @@ struct List {
 
 impl List {
     /// Returns the deciders by priority.
-    fn in_order(&mut self) -> [&mut dyn Decider; 7] {
+    fn in_order(&mut self) -> [&mut dyn Decider; 8] {
         [
             // Replicas are out of service until their volumes have moved, or are attached.
             &mut self.mover,
             &mut self.attacher,
             // Clients wait for a service to wake up.
             &mut self.sleeper,
+            // A bad revision fails requests until its share is withdrawn.
+            &mut self.trials,
             // A user has asked for the size, and later deciders must see its reservation.
             &mut self.resizer,
             // A node that stays short of memory kills replicas.
@@ -156,6 +160,7 @@ impl Deciders {
                 mover: VolumeMover::begin(state),
                 attacher: Attacher::begin(state),
                 sleeper: Sleeper::begin(state),
+                trials: Trials::begin(state),
                 resizer: Resizer::begin(state),
                 reliever: Reliever,
                 autoscaler,
@@ -221,6 +226,7 @@ impl Deciders {
             MetricSample::Load(node, report) => self.usage.record(state, node, report, at),
             MetricSample::Use(replica, sample) => self.list.autoscaler.record_usage(state, replica, &sample, at),
             MetricSample::Demand { frontend, node, sample } => self.record_demand(state, (node, frontend), sample, at),
+            MetricSample::Trial { service, node, report } => self.list.trials.record(state, service, node, &report, at),
         }
     }
 
@@ -311,6 +317,20 @@ impl Decider for Sleeper {
 
     fn take_turn(&mut self, turn: &mut Turn<'_>, _: &mut UsageTracker) -> Vec<Step> {
         Step::of_writes(self.decide(turn.state(), turn.clocks, &|| turn.acks.least_applied()))
+    }
+}
+
+impl Decider for Trials {
+    fn follow(&mut self, _: &State, change: &Change) {
+        self.on_change(change);
+    }
+
+    fn restart(&mut self, state: &State) {
+        *self = Self::begin(state);
+    }
+
+    fn take_turn(&mut self, turn: &mut Turn<'_>, _: &mut UsageTracker) -> Vec<Step> {
+        Step::of_writes(self.decide(turn.state(), turn.clocks.monotonic))
     }
 }
 

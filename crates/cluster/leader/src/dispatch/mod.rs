@@ -40,7 +40,8 @@ pub use csi::csi_assignment;
 pub use default_certificate::default_tls;
 pub use endpoint_status::EndpointStatus;
 pub use ingress::{
-    has_rules as has_ingress_rules, is_unserved as is_ingress_unserved, runs_on as runs_ingress, service_rules,
+    has_rules as has_ingress_rules, is_unserved as is_ingress_unserved, ready_held, runs_on as runs_ingress,
+    service_rules,
 };
 pub use network_policy::build_egress;
 pub use overlaps::Overlaps;

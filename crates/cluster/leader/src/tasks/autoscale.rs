@@ -11,6 +11,7 @@ use gantry_model::event::EventKind;
 use gantry_model::limits::CLUSTER_REPLICAS_MAX;
 use gantry_model::object::{RevisionRecord, Service};
 use gantry_model::spec::{Mode, ScalingAlgorithm, ServiceSpec, Usage};
+use gantry_model::trial::TrialReport;
 use gantry_model::usage_report::UsageReport;
 use gantry_model::{ByteSize, DurationMs, MilliCpu, NodeId, ReplicaId, ServiceId, plural};
 use gantry_reconcile::{DemandScaler, ScaleClocks, ScaleHistory, Scaling};
@@ -40,6 +41,15 @@ pub enum MetricSample {
         node: NodeId,
         /// What it has measured.
         sample: DemandSample,
+    },
+    /// What the ingress of one node has seen of a trial.
+    Trial {
+        /// The service.
+        service: ServiceId,
+        /// The node.
+        node: NodeId,
+        /// Its report.
+        report: TrialReport,
     },
 }
 

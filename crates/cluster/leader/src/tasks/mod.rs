@@ -12,5 +12,6 @@ pub mod pulls;
 pub(crate) mod rebalance;
 pub(crate) mod resize;
 pub(crate) mod sleep;
+pub(crate) mod trials;
 pub(crate) mod tunnel_keys;
 pub(crate) mod usage;

@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 
 use gantry_env::Env;
 use gantry_leader::Report;
-use gantry_leader::dispatch::common_assignment;
+use gantry_leader::dispatch::{common_assignment, ready_held};
 use gantry_model::assignment::{Assignment, AssignmentKey, FrontendAssignment};
 use gantry_model::object::{NodeFacts, Replica};
 use gantry_model::phase::{Desired, Observed, Phase, StateReason};
 use gantry_model::spec::{
     EndpointMode, Mode, NetworkAttachment, PortSpec, ServiceSpec, UpdateConfig, UpdateOrder, UpstreamProtocol,
 };
+use gantry_model::trial::TrialVerdict;
 use gantry_model::{ByteSize, MilliCpu, ReplicaId, ServiceId, Timestamp};
 use gantry_reconcile::{Acks, View, assess, converged, reconcile};
 use gantry_scheduler::SchedulerCache;
@@ -80,6 +81,7 @@ impl Site {
 
     /// Plans and commits one pass. Returns false instead if the service has converged.
     fn reconcile(&mut self, id: ServiceId) -> bool {
+        self.pass_trial(id);
         let state = &self.cluster.state;
         let now = self.now;
         let acks = &Acknowledged;
@@ -95,6 +97,18 @@ impl Site {
             .extend(placed.iter().filter_map(|placement| placement.op(state)));
         self.cluster.commit(&Transaction::new(now, plan.ops));
         true
+    }
+
+    /// Plays the judge, which passes a trial once it has a ready replica.
+    fn pass_trial(&mut self, id: ServiceId) {
+        let state = &self.cluster.state;
+        let mut service = state.service(id).expect("it exists").clone();
+        let is_ready = ready_held(state, &service).next().is_some();
+        let trial = service.rollout.as_mut().and_then(|rollout| rollout.trial.as_mut());
+        if let Some(trial) = trial.filter(|trial| is_ready && trial.verdict.is_none()) {
+            trial.conclude(TrialVerdict::Passed, "");
+            self.cluster.commit(&Transaction::new(self.now, vec![Op::put(service)]));
+        }
     }
 
     fn step_agent(&mut self) {

@@ -91,6 +91,10 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
         let application: Application = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
         specs.extend(application.services.into_values());
     }
+    let mut paced = ServiceSpec::default();
+    paced.update.batches_mut().set_parallelism(1);
+    paced.update.batches_mut().skips_trial = true;
+    specs.push(paced);
     let mut spec = ServiceSpec::default();
     let limits = json!({
         "replacement": "recreate", "max_surge": {"count": 1}, "max_unavailable": {"percent": 25}, "partition": 2,
@@ -433,6 +437,7 @@ pub fn objects() -> Vec<Object> {
         { "name": "box", "network": "static", "address": "10.128.0.250", "static_address": "172.28.0.10" },
     ]));
     facts.refused_addresses = record(json!({ "172.28.0.11": "already used" }));
+    let trial = json!({ "attempt": 1, "share_ppm": 0, "verdict": "not_judged", "summary": "it got too few requests" });
     let mut objects = vec![
         Object::from(cluster()),
         Object::from(record::<Node>(json!({
@@ -443,7 +448,7 @@ pub fn objects() -> Vec<Object> {
         Object::from(record::<Service>(json!({
             "id": SERVICE, "namespace": "shop", "name": "web", "spec": ServiceSpec::default(), "revision": 1,
             "networks": { "shop_default": { "vip": "10.96.0.1", "names": ["web"] } },
-            "rollout": { "from": 0, "to": 1, "kind": "update", "state": "running", "started_at": AT },
+            "rollout": { "from": 0, "to": 1, "kind": "update", "state": "running", "started_at": AT, "trial": trial },
             "suspension": "stopped",
             "metadata": { "stop_timeout": 1_000, "revision_label": "hash" },
             "created_at": AT, "updated_at": AT,

@@ -106,6 +106,7 @@ fn message(state: &State, service: &Service, replicas: &[&Replica], wanted: u32,
     if let Some(stage) = strategy::awaiting_promotion(service) {
         return stage;
     }
+    let trial = running.and_then(|rollout| Some(rollout.trial.as_ref()?.describe(rollout.to)));
     if let Some(cron) = &service.spec.cron {
         return describe_schedule(cron);
     }
@@ -148,7 +149,7 @@ fn message(state: &State, service: &Service, replicas: &[&Replica], wanted: u32,
         .find_map(|replica| Some(format!("{}: {}", display_name(state, replica), warning(replica)?)));
     let obstacle = first_problem.or_else(|| closed_node::describe_rollout(state, service));
     let obstacle = obstacle.filter(|_| updated < wanted);
-    match (fetching.or(obstacle).or(first_warning), failed) {
+    match (fetching.or(obstacle).or(first_warning).or(trial), failed) {
         (Some(first_problem), _) => format!("{count}; {first_problem}"),
         (_, Some(rollout)) => format!("{count}; the last update failed: {}", rollout.message),
         _ => count,

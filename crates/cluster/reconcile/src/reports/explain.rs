@@ -297,6 +297,14 @@ fn explain_running_rollout(state: &State, service: &Service, rollout: &Rollout, 
         false => format!("rollout from revision {} to {} is running", rollout.from, rollout.to),
     });
     diagnosis.reasons.extend(rollout::describe_monitor_wait(service));
+    if let Some(trial) = rollout.running_trial().filter(|trial| !trial.summary.is_empty()) {
+        diagnosis.reasons.push(trial.summary.clone());
+        diagnosis.hint = hint!(
+            "wait for the verdict, continue without one with {}, or roll back with {}",
+            Remedy::PromoteRollout(remedies::target(service)),
+            Remedy::AbortRollout(remedies::target(service))
+        );
+    }
     if let Some(pod) = halting_pod(state, service, rollout) {
         let reason = format!("it replaces no pod while {pod}, of an earlier template, is not ready");
         diagnosis.reasons.push(reason);
@@ -328,6 +336,13 @@ fn paused_hint(state: &State, service: &Service, rollout: &Rollout) -> Hint {
         (true, true) => hint!("continue with {}", resume),
         (true, false) => hint!("continue with {}, or roll back with {}", resume, abort),
         (false, true) => hint!("see {}, fix the cause and apply again", remedies::service_logs(service)),
+        (false, false) if rollout.failed_trial().is_some() => hint!(
+            "see {}, then apply a corrected manifest, or roll back with {}; repeat the trial with {}, or override it with {}",
+            remedies::service_logs(service),
+            abort,
+            resume,
+            Remedy::PromoteRollout(remedies::target(service))
+        ),
         (false, false) => hint!(
             "inspect the failed replicas, then apply a corrected manifest, or roll back with {}, \
              or ignore the failure with {}",

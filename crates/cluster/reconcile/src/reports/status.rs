@@ -7,6 +7,7 @@ use gantry_model::object::{
     ConditionKind, ConditionReason, Rollout, RolloutKind, RolloutState, Service, ServiceCondition, ServiceStatus,
 };
 use gantry_model::spec::{Mode, Replacement};
+use gantry_model::trial::TrialVerdict;
 use gantry_model::{DurationMs, Text, Timestamp};
 use gantry_state::State;
 
@@ -192,6 +193,10 @@ impl Assessor<'_> {
                 RolloutKind::Rollback => "rolling back to",
             };
             text.push_str(&format!(", {word} revision {}", rollout.to));
+            let trial = rollout.trial.as_ref();
+            if let Some(trial) = trial.filter(|trial| matches!(trial.verdict, None | Some(TrialVerdict::NotJudged))) {
+                text.push_str(&format!("; {}", trial.describe(rollout.to)));
+            }
         }
         if is_active && strategy::awaiting_promotion(service).is_some() {
             let name = format!("{}/{}", service.namespace, service.name);

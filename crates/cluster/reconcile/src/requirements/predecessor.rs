@@ -68,6 +68,13 @@ pub(crate) fn prepared_node(state: &State, replicas: &[&Replica], revision: u32)
     })
 }
 
+/// Returns the node of the old replica that a replica on trial is compared with. On another node, a slower machine would count against
+/// the new revision. `replicas` are those of the slot.
+pub(crate) fn node_for_trial(service: &Service, replica: &Replica, replicas: &[&Replica]) -> Option<NodeId> {
+    service.rollout.as_deref()?.running_trial().filter(|_| replica.held)?;
+    replicas.iter().find(|old| old.is_endpoint())?.node
+}
+
 /// Directs the successor of a relocating replica to the target. An optional move preempts nothing. `replicas` are those of the slot.
 pub(crate) fn direct_successor(mut request: Request, replicas: &[&Replica]) -> Request {
     let mut active = replicas

@@ -1,6 +1,6 @@
 //! Rollout strategy, derived from the stored service's rollout configuration and stage.
 
-use gantry_model::object::{Replica, Rollout, RolloutKind, RolloutState, Service};
+use gantry_model::object::{Replica, Rollout, RolloutKind, RolloutState, Service, Slot};
 use gantry_model::spec::{RolloutEngine, RolloutStrategy, ServiceSpec, UpdateConfig, UpdateOrder};
 use gantry_model::{DurationMs, Timestamp};
 
@@ -12,9 +12,9 @@ pub(crate) fn engine_of(spec: &ServiceSpec, kind: RolloutKind) -> &RolloutEngine
     }
 }
 
-/// Returns the monitor period, which is unlimited until the last stage has passed.
+/// Returns the monitor period, which is unlimited until the trial and the last stage have passed.
 pub(crate) fn monitor(rollout: &Rollout, config: &UpdateConfig) -> DurationMs {
-    if rollout.stage < config.strategy.stages() {
+    if rollout.is_on_trial() || rollout.stage < config.strategy.stages() {
         DurationMs(u64::MAX)
     } else {
         config.monitor
@@ -50,7 +50,10 @@ pub(crate) fn describe(rollout: &Rollout, config: &UpdateConfig, hold: Option<Du
     let what = match &config.strategy {
         RolloutStrategy::Canary { steps } => {
             let percent = steps.get(rollout.stage as usize).map_or(100, |step| step.percent);
-            format!("{percent} % of the replicas run revision {}", rollout.to)
+            match rollout.trial {
+                Some(_) => format!("revision {} gets {percent} % of the ingress's requests", rollout.to),
+                None => format!("{percent} % of the replicas run revision {}", rollout.to),
+            }
         }
         RolloutStrategy::BlueGreen { .. } => {
             format!("all replicas of revision {} are ready, without traffic", rollout.to)
@@ -63,10 +66,36 @@ pub(crate) fn describe(rollout: &Rollout, config: &UpdateConfig, hold: Option<Du
     }
 }
 
-/// Whether new replicas of `revision` are held back now.
-pub(crate) fn holds(service: &Service, revision: u32) -> bool {
+/// Returns the percentage of the requests that the current step of a canary gives the new revision.
+#[must_use]
+pub fn canary_percent(service: &Service) -> Option<u32> {
+    let rollout = service.rollout.as_deref()?;
+    match service.spec.update.strategy() {
+        RolloutStrategy::Canary { steps } if rollout.is_open() && rollout.kind == RolloutKind::Update => {
+            steps.get(rollout.stage as usize).map(|step| step.percent)
+        }
+        RolloutStrategy::Canary { .. } | RolloutStrategy::Rolling | RolloutStrategy::BlueGreen { .. } => None,
+    }
+}
+
+/// Whether a new replica of `revision` in the slot is held back now.
+pub(crate) fn holds(service: &Service, slot: Slot, revision: u32) -> bool {
     let stage = service.rollout.as_deref().map(|rollout| rollout.stage);
-    is_side_by_side(service, revision) && stage == Some(0)
+    keeps_stable(service, slot, revision) || (is_side_by_side(service, revision) && stage == Some(0))
+}
+
+/// Whether the slot keeps its old replica beside one of `revision`, to which only the ingress sends requests. All slots do during a trial.
+/// Afterwards the first one does for a canary, whose share needs an old replica, however far the service is scaled in.
+pub(crate) fn keeps_stable(service: &Service, slot: Slot, revision: u32) -> bool {
+    service.rollout.as_deref().is_some_and(|rollout| {
+        let is_needed_by_canary = || {
+            service.spec.position_of(slot) == Some(0) && canary_percent(service).is_some_and(|percent| percent < 100)
+        };
+        rollout.trial.is_some()
+            && rollout.is_open()
+            && rollout.to == revision
+            && (rollout.is_on_trial() || is_needed_by_canary())
+    })
 }
 
 /// Whether all replicas of `revision` must run alongside the old ones before any old one stops.

@@ -7,4 +7,5 @@ pub(crate) mod failures;
 pub(crate) mod rollback;
 pub(crate) mod rollout;
 pub(crate) mod surplus;
+pub(crate) mod trial;
 pub(crate) mod window;

@@ -6,7 +6,7 @@
 //! starting affects only one batch. The rollout completes when no slot is waiting and the last batch's monitor period
 //! has passed without too many failures.
 //!
-//! Canary and blue-green rollouts proceed in stages (see `stage`).
+//! Canary and blue-green rollouts proceed in stages (see `stage`). A `trial` may precede the first batch.
 //!
 //! **Invariant:** at most one batch of previously serving slots is in flight.
 //! **Invariant:** a rollout terminates: a replica that does not settle within its deadline counts as failed (see
@@ -29,9 +29,16 @@ use crate::requirements::revisions::ignores_revisions;
 use crate::requirements::strategy::{self, engine_of};
 use crate::requirements::{budget, unhealthy};
 use crate::rollouts::rollback::{rollback_to, rollback_warning};
-use crate::rollouts::{failures, surplus};
+use crate::rollouts::trial::TrialStage;
+use crate::rollouts::{failures, surplus, trial};
 use crate::slots::progress::{SlotProgress, progress};
 use crate::slots::{closed_node, fence, overlap, stage, stateful};
+
+/// How many slots a growing batch has for each that is done, so that the batches have 1, 4, 16 and so on.
+const BATCH_GROWTH: usize = 3;
+
+/// A growing batch has at most one in this many slots, which bounds the additional replicas.
+const SLOTS_PER_SURGE: usize = 3;
 
 /// Returns the goal of each slot, and advances the stored rollout.
 pub(crate) fn goals(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots, slots: &[Slot]) -> Vec<(Slot, Goal)> {
@@ -104,7 +111,10 @@ fn paused_goals(builder: &PlanBuilder<'_>, slots: &[Slot], rollout: &Rollout) ->
         rollout.to
     };
     let goals = slots.iter().map(|&slot| {
-        let revision = paused_revision(builder, slot, rollout).unwrap_or(fresh);
+        let revision = match strategy::keeps_stable(builder.service, slot, rollout.to) {
+            true => fresh,
+            false => paused_revision(builder, slot, rollout).unwrap_or(fresh),
+        };
         (
             slot,
             Goal {
@@ -208,24 +218,33 @@ fn advance(
     rollout.failed.extend(failed);
     let stuck = failures::stuck(builder, slots, &rollout, config.progress_deadline);
     rollout.failed.extend(stuck);
-    if let Some(message) = exceeded(&rollout, config, slots.len())
-        && config.failure_action != FailureAction::Continue
-        && !unhealthy::is_tolerated(builder.view.state, builder.service.id, &rollout)
-    {
-        let message = match rollout.failed.last().and_then(|id| describe_failure(builder, *id)) {
-            Some(how) => format!("{message}; {how}"),
-            None => message,
-        };
+    if let Some(message) = failure(builder, &rollout, config, slots.len()) {
         handle_failure(builder, rollout, config, message);
         let after = builder.edit_service().rollout.clone();
         return after.map_or_else(Vec::new, |after| paused_goals(builder, slots, &after));
     }
+    let moving = trial::moving_slots(builder, &rollout);
     let progress: Vec<(Slot, SlotProgress)> = slots
         .iter()
-        .map(|slot| (*slot, progress(builder, *slot, &rollout)))
+        .map(|slot| match moving.contains(slot) {
+            true => (*slot, SlotProgress::InFlight),
+            false => (*slot, progress(builder, *slot, &rollout)),
+        })
         .collect();
-    let selected = schedule(builder, &mut rollout, &progress, config);
-    let surplus = surplus(builder, &progress, rollout.to, batch_size(&progress, config));
+    let (for_trial, stage) = trial_batch(builder, &rollout, config, &progress);
+    if trial::update(builder, &mut rollout, config, stage) {
+        // The next plan acts on it, because slots and new replicas read the stored rollout.
+        builder.edit_service().rollout = Some(Box::new(rollout));
+        builder.requeue_at(builder.view.now);
+        return Vec::new();
+    }
+    let (selected, surplus) = match rollout.is_on_trial() {
+        true => (for_trial, Vec::new()),
+        false => (
+            schedule(builder, &mut rollout, &progress, config),
+            surplus(builder, &progress, rollout.to, config),
+        ),
+    };
     let order = overlap::order(builder, config, slots.len());
     let from = rollout.from;
     let to = rollout.to;
@@ -244,6 +263,10 @@ fn advance(
     let mut goals = Vec::with_capacity(progress.len());
     for (slot, progress) in progress {
         let goal = match progress {
+            _ if moving.contains(&slot) => Goal {
+                revision: from,
+                replacing: Some(UpdateOrder::StartFirst),
+            },
             SlotProgress::Waiting { .. } if !selected.contains(&slot) => keep(builder, slot, stored),
             SlotProgress::InFlight if surplus.contains(&slot) => keep(builder, slot, stored),
             // The old revision of a global service may not fit the node of a new slot.
@@ -255,12 +278,73 @@ fn advance(
             | SlotProgress::Held
             | SlotProgress::Settled => Goal {
                 revision: to,
-                replacing: Some(order),
+                replacing: Some(match strategy::keeps_stable(builder.service, slot, to) {
+                    true => UpdateOrder::StartFirst,
+                    false => order,
+                }),
             },
         };
         goals.push((slot, goal));
     }
     goals
+}
+
+/// Returns why the rollout cannot continue, if its failure action has to decide about that.
+fn failure(builder: &PlanBuilder<'_>, rollout: &Rollout, config: &UpdateConfig, slots: usize) -> Option<String> {
+    if config.failure_action == FailureAction::Continue {
+        return None;
+    }
+    if let Some(trial) = rollout.failed_trial() {
+        return Some(trial.describe(rollout.to));
+    }
+    let message = exceeded(rollout, config, slots)?;
+    if unhealthy::is_tolerated(builder.view.state, builder.service.id, rollout) {
+        return None;
+    }
+    match rollout.failed.last().and_then(|id| describe_failure(builder, *id)) {
+        Some(how) => Some(format!("{message}; {how}")),
+        None => Some(message),
+    }
+}
+
+/// Returns the slots that get a replica for the trial now, and how far its replicas have come. There is one until it has shown that it
+/// starts and has clients, and then as many as the largest batch has. Those that have failed do not count.
+fn trial_batch(
+    builder: &PlanBuilder<'_>,
+    rollout: &Rollout,
+    config: &UpdateConfig,
+    slots: &[(Slot, SlotProgress)],
+) -> (Vec<Slot>, TrialStage) {
+    let Some(running) = rollout.running_trial() else {
+        let has_begun = has_begun(builder, rollout);
+        return (
+            Vec::new(),
+            if has_begun {
+                TrialStage::Begun
+            } else {
+                TrialStage::Unbegun
+            },
+        );
+    };
+    let size = match config.has_default_pace() {
+        true if running.share_ppm > 0 => slots.len().div_ceil(SLOTS_PER_SURGE),
+        true => 1,
+        false => config.batch(slots.len()),
+    };
+    let in_use = slots
+        .iter()
+        .filter(|(_, progress)| !matches!(progress, SlotProgress::Waiting { .. }))
+        .filter(|(slot, progress)| !trial::has_failed(builder, *slot, *progress))
+        .count();
+    let most = stage::remaining_quota(rollout, config, slots).min(size.saturating_sub(in_use));
+    let batch = next_batch(slots, most, keeps_first_slot(rollout, config));
+    let is_spent = in_use == 0 && batch.is_empty();
+    (batch, if is_spent { TrialStage::Spent } else { TrialStage::Begun })
+}
+
+/// Whether the first slot is replaced last, because a canary needs its old replica; see [`strategy::keeps_stable`].
+const fn keeps_first_slot(rollout: &Rollout, config: &UpdateConfig) -> bool {
+    rollout.trial.is_some() && !config.strategy.is_rolling()
 }
 
 /// Whether slots that are added now get the old revision, which serves, because the first batch has yet to prove the new one. Slots that
@@ -278,8 +362,12 @@ fn adds_capacity_from_old_revision(builder: &PlanBuilder<'_>, rollout: &Rollout)
 
 /// Returns the in-flight slots in excess of one batch, as when a node that was unreachable during its slot's batch
 /// reconnects during another. Their old replicas keep serving, and their unscheduled successors are withdrawn until a
-/// later batch.
-fn surplus(builder: &PlanBuilder<'_>, slots: &[(Slot, SlotProgress)], to: u32, most: usize) -> Vec<Slot> {
+/// later batch. Batches do not grow while a successor finds no node, because its predecessor may have to stop first.
+fn surplus(builder: &PlanBuilder<'_>, slots: &[(Slot, SlotProgress)], to: u32, config: &UpdateConfig) -> Vec<Slot> {
+    let most = match config.has_default_pace() && builder.replicas().any(overlap::is_unschedulable) {
+        true => 1,
+        false => batch_size(builder, slots, config),
+    };
     let in_flight = slots.iter().filter(|(_, progress)| *progress == SlotProgress::InFlight);
     let (open, begun): (Vec<Slot>, Vec<Slot>) = in_flight
         .map(|(slot, _)| *slot)
@@ -307,7 +395,7 @@ fn schedule(
     config: &UpdateConfig,
 ) -> Vec<Slot> {
     let now = builder.view.now;
-    if slots.iter().any(|slot| is_in_progress(builder, slot, slots)) {
+    if slots.iter().any(|slot| is_in_progress(builder, rollout, slot, slots)) {
         rollout.batch_done_at = None;
         return Vec::new();
     }
@@ -321,10 +409,11 @@ fn schedule(
     let size = if is_unchecked {
         slots.len()
     } else {
-        batch_size(slots, config)
+        batch_size(builder, slots, config)
     };
     let most = stage::remaining_quota(rollout, config, slots).min(size);
-    let next = next_batch(slots, most, stateful::is_ordered(builder.service));
+    let highest_first = stateful::is_ordered(builder.service) || keeps_first_slot(rollout, config);
+    let next = next_batch(slots, most, highest_first);
     let order = overlap::order(builder, config, slots.len());
     let mut batch = within_budget(builder, &next, slots, order);
     batch.retain(|slot| exclusive_obstacle(builder, *slot).is_none());
@@ -374,9 +463,13 @@ fn awaits_images(builder: &PlanBuilder<'_>, batch: &[Slot], config: &UpdateConfi
 
 /// Returns the batch size. A percentage refers to slots that were ever filled: half of a service that is still scaling
 /// out, or starts in order, may be all of its serving replicas.
-fn batch_size(slots: &[(Slot, SlotProgress)], config: &UpdateConfig) -> usize {
-    let filled = slots.iter().filter(|(_, progress)| *progress != SlotProgress::Fresh);
-    strategy::batch(config, filled.count())
+fn batch_size(builder: &PlanBuilder<'_>, slots: &[(Slot, SlotProgress)], config: &UpdateConfig) -> usize {
+    let count = |wanted| slots.iter().filter(|(_, progress)| *progress == wanted).count();
+    let filled = slots.len() - count(SlotProgress::Fresh);
+    match overlap::has_growing_batches(builder, config) {
+        true => (BATCH_GROWTH * count(SlotProgress::Settled) + 1).min(filled.div_ceil(SLOTS_PER_SURGE).max(1)),
+        false => strategy::batch(config, filled),
+    }
 }
 
 /// Whether the first batch must pass its monitor period before the second starts. Not needed for a rollback, whose
@@ -406,6 +499,7 @@ pub(crate) fn describe_monitor_wait(service: &Service) -> Option<String> {
 /// since it may depend on the slots that this rollout is meant to fix.
 fn is_in_progress(
     builder: &PlanBuilder<'_>,
+    rollout: &Rollout,
     (slot, progress): &(Slot, SlotProgress),
     slots: &[(Slot, SlotProgress)],
 ) -> bool {
@@ -415,7 +509,9 @@ fn is_in_progress(
             let all: Vec<Slot> = slots.iter().map(|(slot, _)| *slot).collect();
             stateful::may_fill(builder, *slot, &all)
         }
-        SlotProgress::Waiting { .. } | SlotProgress::Held | SlotProgress::Settled => false,
+        // It has passed the trial, and is about to take over.
+        SlotProgress::Held => rollout.trial.is_some() && !strategy::keeps_stable(builder.service, *slot, rollout.to),
+        SlotProgress::Waiting { .. } | SlotProgress::Settled => false,
     }
 }
 

@@ -2,7 +2,8 @@
 
 use gantry_model::explain::Filter;
 use gantry_model::object::{Replica, Slot};
-use gantry_model::spec::{MountKind, PortMode, ServiceSpec, UpdateConfig, UpdateOrder};
+use gantry_model::spec::{Mode, MountKind, PortMode, ServiceSpec, UpdateConfig, UpdateOrder};
+use gantry_model::version::ClusterVersion;
 use gantry_scheduler::has_devices_for;
 
 use crate::builder::PlanBuilder;
@@ -18,18 +19,35 @@ const CAPACITY_FILTERS: [Filter; 4] = [
 ];
 
 /// The order of a rollout over `slots` slots. Stop-first that is only the default becomes start-first if one batch would stop
-/// every replica of a stateless service that takes requests, unless the successors take over their writable layers.
+/// every replica of a stateless service that takes requests, unless the successors take over their writable layers. So it does if the
+/// batches grow.
 pub(crate) fn order(builder: &PlanBuilder<'_>, config: &UpdateConfig, slots: usize) -> UpdateOrder {
-    let spec = &builder.service.spec;
     let stops_all = strategy::batch(config, slots) >= slots && !config.allow_downtime;
-    let mut specs = builder
-        .replicas()
-        .map(|replica| builder.spec_without_changes(replica))
-        .chain([spec]);
-    if stops_all && specs.any(|spec| takes_requests(spec)) && can_overlap(builder) {
+    if (stops_all && should_overlap(builder)) || has_growing_batches(builder, config) {
         return UpdateOrder::StartFirst;
     }
     budget::order(builder.budget, strategy::order(config))
+}
+
+/// Whether Gantry chooses the pace of the rollout: new replicas start first, in batches that grow.
+pub(crate) fn has_growing_batches(builder: &PlanBuilder<'_>, config: &UpdateConfig) -> bool {
+    config.has_default_pace() && may_surge(builder) && should_overlap(builder)
+}
+
+/// Whether the cluster and the kind of service allow a rollout to add replicas that the manifest has not asked for.
+pub(crate) fn may_surge(builder: &PlanBuilder<'_>) -> bool {
+    builder.view.state.cluster_version() >= Some(ClusterVersion::TRIALS)
+        && matches!(builder.service.spec.mode, Mode::Replicated { .. })
+        && builder.service.gang().is_none()
+}
+
+/// Whether the service takes requests, and can overlap.
+fn should_overlap(builder: &PlanBuilder<'_>) -> bool {
+    let mut specs = builder
+        .replicas()
+        .map(|replica| builder.spec_without_changes(replica))
+        .chain([&builder.service.spec]);
+    specs.any(|spec| takes_requests(spec)) && can_overlap(builder)
 }
 
 /// Whether new replicas can run beside all outgoing ones, which share no data, writable layer or host port with them.

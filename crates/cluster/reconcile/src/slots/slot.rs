@@ -185,8 +185,9 @@ fn hand_over(builder: &mut PlanBuilder<'_>, survivor: &Replica, current: &[&Repl
         builder.stop_redundant(other, "another replica fills its slot");
     }
     // Host ports and per-node limits may prevent two replicas from overlapping, so the old one must stop first. This
-    // does not apply to blue-green rollouts, where it would stop all old replicas at once.
-    let side_by_side = strategy::is_side_by_side(builder.service, survivor.revision);
+    // does not apply to blue-green rollouts, where it would stop all old replicas at once, nor to a trial.
+    let side_by_side = strategy::is_side_by_side(builder.service, survivor.revision)
+        || strategy::keeps_stable(builder.service, survivor.slot, survivor.revision);
     let must_go_first = is_blocked_by_predecessor(builder, survivor)
         || (builder.awaits_predecessor(survivor) && builder.gate_of(survivor.revision).is_none());
     let taken_over = strategy::is_available(builder.service, survivor, builder.view.now);
@@ -207,7 +208,7 @@ fn hand_over(builder: &mut PlanBuilder<'_>, survivor: &Replica, current: &[&Repl
 
 /// Whether the replica must serve while revision `green` is held, even if it is not ready right now.
 fn is_needed_blue(builder: &PlanBuilder<'_>, replica: &Replica, green: u32) -> bool {
-    !replica.held && stage::blue_revision(builder, green).is_some() && may_stay_on_node(builder, replica)
+    !replica.held && stage::blue_revision(builder, replica.slot, green).is_some() && may_stay_on_node(builder, replica)
 }
 
 /// Replaces a lost blue replica, since the held survivor does not serve.
@@ -217,7 +218,7 @@ fn keep_blue(builder: &mut PlanBuilder<'_>, survivor: &Replica, replicas: &[&Rep
         && replicas
             .iter()
             .all(|other| other.id == survivor.id || !other.is_active())
-        && let Some(revision) = stage::blue_revision(builder, survivor.revision)
+        && let Some(revision) = stage::blue_revision(builder, survivor.slot, survivor.revision)
     {
         let blue: Vec<&Replica> = replicas.iter().copied().filter(|replica| !replica.held).collect();
         let replacing = None;
@@ -315,7 +316,7 @@ fn replace(builder: &mut PlanBuilder<'_>, slot: Slot, replicas: &[&Replica], out
         return;
     }
     // Ignore blue replicas created later: they do not reflect green's failures.
-    let is_held = stage::blue_revision(builder, goal.revision).is_some();
+    let is_held = stage::blue_revision(builder, slot, goal.revision).is_some();
     let history: Vec<&Replica> = replicas
         .iter()
         .copied()
@@ -323,10 +324,13 @@ fn replace(builder: &mut PlanBuilder<'_>, slot: Slot, replicas: &[&Replica], out
         .collect();
     let verdict = verdict(&history, goal, builder.view.now);
     act(builder, slot, verdict, goal);
+    let mut has_blue = outgoing.iter().any(|old_replica| old_replica.replica.is_endpoint());
     for old_replica in outgoing.iter().filter(|old_replica| !old_replica.replica.is_endpoint()) {
-        // An unscheduled one would be a third replica, besides the new green and an unreachable one.
-        let is_needed =
-            old_replica.replica.node.is_some() && is_needed_blue(builder, old_replica.replica, goal.revision);
+        // A second one, as during a move, would be a third replica. So would an unscheduled one, besides an unreachable one.
+        let is_needed = !has_blue
+            && old_replica.replica.node.is_some()
+            && is_needed_blue(builder, old_replica.replica, goal.revision);
+        has_blue |= is_needed;
         if (verdict == Verdict::Create || !old_replica.stale) && !is_needed {
             builder.stop_redundant(old_replica.replica, &old_replica.reason);
         }

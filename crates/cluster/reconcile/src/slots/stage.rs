@@ -5,6 +5,8 @@
 //! a blue-green rollout runs a new replica alongside every old one. The new replicas are *held*: they do not become
 //! endpoints until all are ready and the stage is over.
 //!
+//! A trial holds its replicas too, and the ingress alone sends them requests (see `rollouts::trial`).
+//!
 //! **Invariant:** a replica is held only while its rollout is in the stage that holds it.
 
 use gantry_model::event::EventKind;
@@ -13,7 +15,7 @@ use gantry_model::spec::UpdateConfig;
 use gantry_state::Op;
 
 use crate::builder::PlanBuilder;
-use crate::requirements::strategy::{describe, holds};
+use crate::requirements::strategy::{describe, holds, keeps_stable};
 use crate::slots::progress::SlotProgress;
 
 /// Returns how many more slots the current stage may replace.
@@ -44,7 +46,10 @@ pub(crate) fn over_quota(
         .iter()
         .filter(|(_, progress)| !matches!(progress, SlotProgress::Waiting { .. }))
         .count();
-    let remaining_quota = config.strategy.share(rollout.stage, slots.len()).saturating_sub(new);
+    let remaining_quota = match rollout.is_on_trial() {
+        true => 0,
+        false => config.strategy.share(rollout.stage, slots.len()).saturating_sub(new),
+    };
     vacant.iter().skip(remaining_quota).map(|(slot, _)| *slot).collect()
 }
 
@@ -81,12 +86,13 @@ pub(crate) fn hold(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout, config:
     true
 }
 
-/// Returns the revision that must keep serving while `green` is held for a promotion or a timer. Returns `None` while
-/// green replicas are still starting, since they need the capacity more and have a deadline.
-pub(crate) fn blue_revision(builder: &PlanBuilder<'_>, green: u32) -> Option<u32> {
+/// Returns the revision that must keep serving in the slot while `green` is held. Returns `None` while the green replicas of
+/// a blue-green rollout are still starting, since they need the capacity more and have a deadline.
+pub(crate) fn blue_revision(builder: &PlanBuilder<'_>, slot: Slot, green: u32) -> Option<u32> {
     let rollout = builder.service.rollout.as_deref()?;
     let is_idle = rollout.stage_reached_at.is_some() || !rollout.is_running();
-    (holds(builder.service, green) && is_idle && builder.is_runnable(rollout.from)).then_some(rollout.from)
+    let is_needed = keeps_stable(builder.service, slot, green) || (holds(builder.service, slot, green) && is_idle);
+    (is_needed && builder.is_runnable(rollout.from)).then_some(rollout.from)
 }
 
 /// Whether this is a blue replica created after its slot's green one, which has since taken over. If its record were
@@ -117,7 +123,7 @@ pub(crate) fn enable_traffic(builder: &mut PlanBuilder<'_>) {
     let service = builder.service;
     let replicas: Vec<&Replica> = builder
         .replicas()
-        .filter(|replica| replica.held && replica.is_active() && !holds(service, replica.revision))
+        .filter(|replica| replica.held && replica.is_active() && !holds(service, replica.slot, replica.revision))
         .collect();
     for replica in replicas {
         // A superseded revision never receives traffic.

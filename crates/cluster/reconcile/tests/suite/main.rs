@@ -24,5 +24,6 @@ mod stages;
 mod stateful;
 mod status;
 mod suspend;
+mod trials;
 mod watchers;
 mod world;

@@ -182,7 +182,7 @@ pub fn settle(world: &mut World) {
     world.reconcile_all();
 }
 
-fn assert_converged(world: &mut World, id: ServiceId) {
+pub fn assert_converged(world: &mut World, id: ServiceId) {
     let service = world.state.service(id).expect("just listed").clone();
     let progress = converged(&world.state, id);
     let context = || format!("{progress:?} {:#?}", world.describe());

@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::Endpoint;
 use crate::resource::{Attachment, Listener};
 use crate::spec::{IngressRule, Maintenance, PortMapping, RuleSource, SecretRef};
+use crate::trial::TrialStep;
 use crate::{Name, ReplicaId, ServiceId, Timestamp};
 
 /// A stored route as seen by a node's ingress.
@@ -87,7 +89,7 @@ pub struct FrontendIngress {
     /// The service's creation time, for the precedence of its rules.
     #[serde(default)]
     pub created_at: Timestamp,
-    /// The traffic split during a canary rollout.
+    /// The traffic split during a canary rollout or a trial.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub split: Option<TrafficSplit>,
     /// Responses to ACME HTTP-01 challenges, by token (RFC 8555, 8.3).
@@ -111,11 +113,20 @@ pub struct PreviousRoute {
 }
 
 /// Sends a percentage of requests to a subset of the endpoints, and the rest to the others.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TrafficSplit {
     /// The percentage (0 to 100), independent of the number of replicas.
     pub percent: u32,
-    /// Endpoints that run the new revision.
+    /// The endpoints and held replicas that run the new revision, in order.
     pub replicas: Vec<ReplicaId>,
+    /// Replicas that are no endpoints, and get requests only from the ingress. Since cluster version 16.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub held: Vec<Endpoint>,
+    /// The current step of a trial, whose share replaces `percent`. Since cluster version 16.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trial: Option<TrialStep>,
+    /// The old replicas on the nodes of those on trial, in order. Since cluster version 16.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub neighbors: Vec<ReplicaId>,
 }

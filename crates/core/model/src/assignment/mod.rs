@@ -532,6 +532,12 @@ impl<T: Clone + Ord> ListDelta<T> {
 }
 
 impl FrontendAssignment {
+    /// Returns how the ingress divides the requests between two revisions, if it does.
+    #[must_use]
+    pub fn split(&self) -> Option<&TrafficSplit> {
+        self.ingress.as_ref()?.split.as_ref()
+    }
+
     /// Returns the delta from `self` to `after`, or `None` if more than the replicas changed or a delta would not be
     /// smaller.
     #[must_use]

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::explain::Explanation;
 use crate::spec::{IngressRule, PortSpec};
+use crate::trial::{Trial, TrialVerdict};
 use crate::{ReplicaId, Timestamp};
 
 /// One rollout of a service; at most one is in progress, and a newer revision supersedes it.
@@ -58,6 +59,9 @@ pub struct Rollout {
     /// Ports and ingress rules of the revisions that it replaces; they stay open while those revisions serve.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub retained: Vec<Exposure>,
+    /// The trial that precedes the first replacement, if the rollout has one. Since cluster version 16.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trial: Option<Trial>,
 }
 
 /// How an outgoing revision is reached from outside the cluster.
@@ -133,11 +137,12 @@ impl Rollout {
             paused_by_user: false,
             blocked: None,
             retained: Vec::new(),
+            trial: None,
         }
     }
 
     /// Resumes the rollout at `now`: acknowledges the failures so far and monitors the replaced replicas again.
-    /// `last_known` returns the time of a replica's last status, by its node's clock.
+    /// A trial that has not let it continue starts again. `last_known` returns the time of a replica's last status, by its node's clock.
     pub fn resume(&mut self, now: Timestamp, last_known: impl Fn(ReplicaId) -> Option<Timestamp>) {
         self.state = RolloutState::Running;
         self.ended_at = None;
@@ -146,6 +151,12 @@ impl Rollout {
         self.first_batch_verified = false;
         self.message.clear();
         self.paused_by_user = false;
+        if let Some(trial) = self.trial.as_mut().filter(|trial| trial.keeps_old_revision()) {
+            *trial = Trial {
+                attempt: trial.attempt.wrapping_add(1),
+                ..Trial::default()
+            };
+        }
         for replica in std::mem::take(&mut self.failed) {
             self.acknowledged_failures.retain(|failure| failure.replica != replica);
             let until = last_known(replica).unwrap_or_default();
@@ -159,6 +170,26 @@ impl Rollout {
         let failed_again = |failure: &&AcknowledgedFailure| self.failed.contains(&failure.replica);
         self.failed.len() + self.acknowledged_failures.len()
             - self.acknowledged_failures.iter().filter(failed_again).count()
+    }
+
+    /// Returns the trial if the rollout is running, and waits for its verdict.
+    #[must_use]
+    pub fn running_trial(&self) -> Option<&Trial> {
+        let trial = self.trial.as_ref();
+        trial.filter(|trial| self.is_running() && trial.verdict.is_none())
+    }
+
+    /// Returns the trial if the new revision has failed it.
+    #[must_use]
+    pub fn failed_trial(&self) -> Option<&Trial> {
+        let trial = self.trial.as_ref();
+        trial.filter(|trial| trial.verdict == Some(TrialVerdict::Failed))
+    }
+
+    /// Returns whether a trial keeps the rollout from replacing any replica.
+    #[must_use]
+    pub fn is_on_trial(&self) -> bool {
+        self.trial.as_ref().is_some_and(Trial::keeps_old_revision)
     }
 
     /// Returns whether the rollout is running or paused.

@@ -35,6 +35,8 @@ struct EngineFields {
     allow_downtime: bool,
     progress_deadline: DurationMs,
     strategy: RolloutStrategy,
+    has_fixed_pace: bool,
+    skips_trial: bool,
 }
 
 impl Default for EngineFields {
@@ -52,6 +54,8 @@ impl Default for EngineFields {
             allow_downtime: config.allow_downtime,
             progress_deadline: config.progress_deadline,
             strategy: config.strategy,
+            has_fixed_pace: config.has_fixed_pace,
+            skips_trial: config.skips_trial,
         }
     }
 }
@@ -81,6 +85,8 @@ impl TryFrom<EngineFields> for RolloutEngine {
             allow_downtime: fields.allow_downtime,
             progress_deadline: fields.progress_deadline,
             strategy: fields.strategy,
+            has_fixed_pace: fields.has_fixed_pace,
+            skips_trial: fields.skips_trial,
         }))
     }
 }
@@ -182,6 +188,12 @@ pub struct UpdateConfig {
     /// The rollout strategy.
     #[serde(default, skip_serializing_if = "RolloutStrategy::is_rolling")]
     pub strategy: RolloutStrategy,
+    /// The manifest sets a batch of one replica explicitly, so batches do not grow. Since cluster version 16.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_fixed_pace: bool,
+    /// Whether the new revision gets no trial. Since cluster version 16.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skips_trial: bool,
 }
 
 /// The limits of a rollout that starts on the next slot whenever one has an available new replica.
@@ -249,11 +261,31 @@ impl Default for UpdateConfig {
             allow_downtime: false,
             progress_deadline: PROGRESS_DEADLINE,
             strategy: RolloutStrategy::Rolling,
+            has_fixed_pace: false,
+            skips_trial: false,
         }
     }
 }
 
 impl UpdateConfig {
+    /// Returns whether the manifest leaves the size, the order and the delay of the batches to Gantry.
+    #[must_use]
+    pub fn has_default_pace(&self) -> bool {
+        self.parallelism == 1
+            && self.batch_percent.is_none()
+            && self.delay == DurationMs::ZERO
+            && self.order == UpdateOrder::StopFirst
+            && self.strategy.is_rolling()
+            && !self.allow_downtime
+            && !self.has_fixed_pace
+    }
+
+    /// Sets a batch size that the manifest states. The flag is set only where it matters, because servers of 0.1.0 reject it.
+    pub fn set_parallelism(&mut self, parallelism: u32) {
+        self.parallelism = parallelism;
+        self.has_fixed_pace |= self.has_default_pace();
+    }
+
     /// Returns how many of `slots` are replaced at a time. A percentage is rounded in favour of availability: down for
     /// stop-first and up for start-first, as Kubernetes rounds `maxUnavailable` and `maxSurge`.
     #[must_use]

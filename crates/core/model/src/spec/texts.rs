@@ -236,7 +236,7 @@ structs! {
     Toleration { Other: key value effect duration; }
     UpdateConfig {
         Other: parallelism batch_percent delay failure_action monitor max_failure_permille order allow_downtime
-            progress_deadline strategy;
+            progress_deadline strategy has_fixed_pace skips_trial;
     }
     User { Other: user group; }
     VolumePolicy { Other: volume size backup standby class; }

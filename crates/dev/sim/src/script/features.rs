@@ -12,7 +12,7 @@ use gantry_model::{ByteSize, MilliCpu};
 use serde::{Deserialize, Serialize};
 
 use super::steps::applied_specs;
-use super::{FAULT_PHASE_MS, Script, ScriptAction, Step, demand, gangs, moves, native_steps, pools, storage};
+use super::{FAULT_PHASE_MS, Script, ScriptAction, Step, demand, gangs, moves, native_steps, pools, storage, trials};
 use crate::kubernetes;
 use crate::rng::Rng;
 use crate::specs;
@@ -41,11 +41,13 @@ pub enum Feature {
     Csi,
     /// Replicas keep writing to their volumes, which move and have standby copies.
     Volumes,
+    /// Services have clients through the ingress, and good and bad releases.
+    Trials,
 }
 
 impl Feature {
     /// All features, in ascending order.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Native,
         Self::Kubernetes,
         Self::Moves,
@@ -56,6 +58,7 @@ impl Feature {
         Self::Pools,
         Self::Csi,
         Self::Volumes,
+        Self::Trials,
     ];
 
     /// Whether it acts on the service [`specs::WORKER`].
@@ -95,6 +98,7 @@ impl Script {
             Feature::Csi,
             Feature::Volumes,
             Feature::Gangs,
+            Feature::Trials,
             Feature::Relief,
             Feature::Autoscaling,
             Feature::Sleep,
@@ -134,6 +138,7 @@ fn add_feature(steps: &mut Vec<Step>, feature: Feature, seed: u64) {
         Feature::Pools => pools::add(steps, rng),
         Feature::Csi => storage::add_csi(steps, storage::csi_setup(seed), rng),
         Feature::Volumes => storage::add_volumes(steps, rng),
+        Feature::Trials => trials::add(steps, rng),
     }
 }
 

@@ -5,6 +5,7 @@ mod clients;
 mod containers;
 mod images;
 mod storage;
+mod trials;
 mod usage;
 mod worker;
 
@@ -391,6 +392,7 @@ impl World {
                 self.send_up(connection, AgentMessage::Heartbeat(now, renew));
                 let mut samples = self.measure(node);
                 samples.extend(self.measure_demand(node));
+                samples.extend(self.measure_trials(node));
                 if !samples.is_empty() {
                     self.send_up(connection, AgentMessage::Metrics(samples));
                 }

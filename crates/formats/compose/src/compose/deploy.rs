@@ -186,8 +186,8 @@ pub(crate) fn rollback(deploy: &Cursor<'_>) -> UpdateConfig {
 fn rollout(at: &Cursor<'_>) -> UpdateConfig {
     at.check_keys(keys::UPDATE_CONFIG);
     let default = UpdateConfig::default();
+    let parallelism = at.read("parallelism", count);
     let mut config = UpdateConfig {
-        parallelism: at.read("parallelism", count).unwrap_or(default.parallelism),
         delay: at.read("delay", duration).unwrap_or(default.delay),
         failure_action: at
             .read("failure_action", |at| choice(&at.deferring(), FAILURE_ACTIONS))
@@ -200,6 +200,9 @@ fn rollout(at: &Cursor<'_>) -> UpdateConfig {
         ..default
     };
     config.allow_downtime = config.order == UpdateOrder::StopFirst && at.get("order").is_some();
+    if let Some(parallelism) = parallelism {
+        config.set_parallelism(parallelism);
+    }
     config
 }
 

@@ -572,6 +572,7 @@ pub(crate) const ROLLOUT: &[Key] = &[
     ("batch", Supported),
     ("progress_deadline", Supported),
     ("history", Supported),
+    ("trial", Supported),
     ("canary", Supported),
     ("blue_green", Supported),
 ];

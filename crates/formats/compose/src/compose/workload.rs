@@ -68,13 +68,16 @@ fn rollout(at: &Cursor<'_>, spec: &mut ServiceSpec) {
     if let Some(batch) = at.get("batch") {
         match percent_or_count(&batch) {
             Some(Batch::Percent(percent)) => spec.update.batches_mut().batch_percent = Some(percent),
-            Some(Batch::Count(count)) => spec.update.batches_mut().parallelism = count,
+            Some(Batch::Count(count)) => spec.update.batches_mut().set_parallelism(count),
             None => {}
         }
     }
     if let Some(deadline) = at.read("progress_deadline", parsed) {
         spec.update.batches_mut().progress_deadline = deadline;
         spec.rollback.batches_mut().progress_deadline = deadline;
+    }
+    if let Some(has_trial) = at.read("trial", boolean) {
+        spec.update.batches_mut().skips_trial = !has_trial;
     }
     spec.revisions_kept = at.read("history", |at| {
         u8::try_from(integer(at, 1, u8::MAX.into())?).ok()?.try_into().ok()

@@ -6,6 +6,7 @@ use std::path::Path;
 use gantry_daemon::{Launcher, ProcessError};
 use gantry_model::ServiceId;
 use gantry_model::demand::Flow;
+use gantry_model::trial::Evidence;
 
 use super::NAME;
 use super::predecessors::Predecessors;
@@ -112,6 +113,14 @@ impl Handle {
         let mut flows: BTreeMap<ServiceId, Flow> = self.process.call(Request::TakeDemand).await?;
         self.predecessors.add_demand(&mut flows).await;
         Ok(flows)
+    }
+
+    /// Returns the evidence of trials since the previous call. Replaced processes are not asked, since any sample will do.
+    ///
+    /// # Errors
+    /// Fails if the process is unreachable.
+    pub async fn take_evidence(&self) -> Result<BTreeMap<ServiceId, Vec<Evidence>>, ProcessError> {
+        self.process.call(Request::TakeEvidence).await
     }
 
     /// Completes once a request has begun to wait for a wake-up since the last call of [`Self::take_demand`]. It is cancel-safe.

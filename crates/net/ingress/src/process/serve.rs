@@ -134,6 +134,7 @@ impl Service for Server {
             Request::Report => Ok(Response::Report(Box::new(self.ingress.report()))),
             Request::TakeResponses => Ok(Response::Counts(self.ingress.take_responses())),
             Request::TakeDemand => Ok(Response::Demand(self.ingress.take_demand())),
+            Request::TakeEvidence => Ok(Response::Evidence(self.ingress.take_evidence())),
             Request::WaitForDemand => {
                 let waited = tokio::time::timeout(DEMAND_POLL_TIMEOUT, self.ingress.wait_for_demand()).await;
                 Ok(Response::NeedsWakeUp(waited.is_ok()))

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use gantry_model::ServiceId;
 use gantry_model::demand::Flow;
+use gantry_model::trial::Evidence;
 use serde::{Deserialize, Serialize};
 
 use crate::snapshot::SnapshotDelta;
@@ -18,6 +19,7 @@ pub(super) enum Request {
     Report,
     TakeResponses,
     TakeDemand,
+    TakeEvidence,
     /// A long poll. The response is whether a request needs a wake-up.
     WaitForDemand,
     /// Stops listening for good, and applies only the endpoints and ports of a delta. It is repeated for each delta.
@@ -39,6 +41,7 @@ pub(super) enum Response {
     Report(Box<Report>),
     Counts(ResponseCounts),
     Demand(BTreeMap<ServiceId, Flow>),
+    Evidence(BTreeMap<ServiceId, Vec<Evidence>>),
     NeedsWakeUp(bool),
     IsExcluded(bool),
     Lingering,

@@ -484,7 +484,7 @@ mod tests {
         let text = table(vec![node], Timestamp(300_000)).render(false);
         let expected = "\
 ID              NAME    STATUS     AVAILABILITY   ADDRESS         CPU   MEMORY    VERSION
-0000000000007   alpha   ready 5m   drain          10.0.0.7:7601   2.5   1.5 GiB   0.1.0 (15)
+0000000000007   alpha   ready 5m   drain          10.0.0.7:7601   2.5   1.5 GiB   0.1.0 (15-16)
 ";
         assert_eq!(text, expected);
     }

@@ -60,9 +60,9 @@ pub enum Command {
     Restart(ChangeArgs),
     /// Pause a rollout
     Pause(ServiceArg),
-    /// Resume a paused rollout, ignoring its failures so far
+    /// Resume a paused rollout: ignore its failed replicas, and repeat a failed trial
     Resume(RolloutArgs),
-    /// Promote a canary or blue-green rollout to its next stage
+    /// Override a rollout's trial, or promote a canary or blue-green rollout to its next stage
     Promote(PromoteArgs),
     /// Abort a rollout and roll back to the previous revision
     Abort(RolloutArgs),

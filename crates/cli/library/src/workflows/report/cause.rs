@@ -1,7 +1,7 @@
 //! Describes why one service has failed, and what to do next.
 
 use gantry_model::Name;
-use gantry_model::object::{ConditionReason, ServiceStatus};
+use gantry_model::object::{ConditionReason, Rollout, ServiceStatus};
 use gantry_model::phase::{Exit, OomCause, Phase, StateReason};
 
 use super::Incident;
@@ -95,7 +95,9 @@ impl Cause {
         }
         let culprit = Culprit::among(&member.replicas, Some(service), revision);
         // A ready replica of a service that is merely slow is not to blame.
-        let is_suspect = |culprit: &Culprit| must_complete || culprit.is_failing() || !culprit.replica.is_ready();
+        let is_suspect = |culprit: &Culprit| {
+            must_complete || culprit.is_failing() || !culprit.replica.is_ready() || culprit.replica.held
+        };
         let culprit = culprit.filter(|culprit| !service.pull.failed && is_suspect(culprit));
         let running = culprit
             .as_ref()
@@ -196,6 +198,14 @@ fn remedy(member: &Member, culprit: Option<&Culprit>) -> Option<String> {
     if member.service.pull.failed {
         let text = "check the image name; if it is private, run `gantry login` and apply with --with-registry-auth";
         return Some(text.to_string());
+    }
+    let service = &member.service;
+    if service.rollout.as_deref().and_then(Rollout::failed_trial).is_some() {
+        let qualified = format!("{}/{}", service.namespace, service.name);
+        return Some(format!(
+            "if you doubt the verdict, repeat the trial with `gantry service resume {qualified}`, \
+             or override it with `gantry service promote {qualified}`"
+        ));
     }
     let culprit = culprit?;
     let replica = &culprit.replica;

@@ -4,6 +4,7 @@ use gantry_env::Env;
 use gantry_model::event::EventKind;
 use gantry_model::object::{Rollout, RolloutKind, RolloutState, Service};
 use gantry_model::phase::Phase;
+use gantry_model::trial::TrialVerdict;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_reconcile::is_migration;
 use gantry_state::{Key, Op, State};
@@ -17,7 +18,7 @@ pub enum RolloutAction {
     Pause,
     /// Resume the rollout. Earlier failures are acknowledged; new failures count.
     Resume,
-    /// Finish the current stage of a canary or blue-green rollout.
+    /// Override a trial, or else finish the current stage of a canary or blue-green rollout.
     Promote {
         /// Skip all later stages too.
         all: bool,
@@ -46,6 +47,9 @@ pub fn rollout_action(
     let (kind, message) = match rollout_action {
         RolloutAction::Pause => pause(service, &mut updated, env)?,
         RolloutAction::Resume => resume(state, service, &mut updated, env)?,
+        RolloutAction::Promote { all } if rollout.running_trial().is_some() || rollout.failed_trial().is_some() => {
+            override_trial(state, service, &mut updated, all, env)
+        }
         RolloutAction::Promote { all } => promote_rollout(service, &mut updated, all)?,
         RolloutAction::Abort => return abort(state, env, service, rollout),
     };
@@ -105,6 +109,30 @@ fn resume(
     }
     rollout.resume(env.now(), |id| state.replica(id).map(|replica| replica.observed.at));
     Ok((EventKind::RolloutResumed, format!("to revision {}", rollout.to)))
+}
+
+/// Lets the rollout continue without a verdict, or despite a bad one.
+fn override_trial(
+    state: &State,
+    service: &Service,
+    rollout: &mut Rollout,
+    all: bool,
+    env: &dyn Env,
+) -> (EventKind, String) {
+    let trial = rollout.trial.get_or_insert_default();
+    let summary = match trial.verdict {
+        Some(_) => format!("a user promoted it, although {}", trial.summary),
+        None => "a user promoted it before the verdict".to_string(),
+    };
+    trial.conclude(TrialVerdict::Overridden, summary);
+    let message = trial.describe(rollout.to);
+    if rollout.state == RolloutState::Paused {
+        rollout.resume(env.now(), |id| state.replica(id).map(|replica| replica.observed.at));
+    }
+    if all {
+        rollout.stage = service.spec.update.strategy().stages();
+    }
+    (EventKind::RolloutPromoted, message)
 }
 
 fn promote_rollout(service: &Service, rollout: &mut Rollout, all: bool) -> Result<(EventKind, String), ApiError> {

@@ -12,6 +12,7 @@ use gantry_model::object::{
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::resource::{OwnerReference, ResourceRange, Setting};
 use gantry_model::spec::{Container, Mode, ServiceSpec};
+use gantry_model::version::ClusterVersion;
 use gantry_model::{
     ApiError, BoxedOrDefault, ChangeDetail, ErrorCode, Name, ObjectRef, QualifiedName, ServiceId, plural,
 };
@@ -199,15 +200,37 @@ fn create_service(
     create_pinned(builder, (namespace, name, id), spec, pulls, owner)
 }
 
+/// Removes the settings that servers of the previous release cannot read, until the cluster version is raised. They only turn off
+/// behaviour that does not exist before that.
+fn fit_cluster_version(state: &State, spec: &mut ServiceSpec) {
+    if state
+        .cluster_version()
+        .is_none_or(|version| version >= ClusterVersion::TRIALS)
+    {
+        return;
+    }
+    for engine in [&mut spec.update, &mut spec.rollback] {
+        if engine
+            .batches()
+            .is_some_and(|config| config.has_fixed_pace || config.skips_trial)
+        {
+            let config = engine.batches_mut();
+            config.has_fixed_pace = false;
+            config.skips_trial = false;
+        }
+    }
+}
+
 fn create_pinned(
     builder: &mut TransactionBuilder<'_>,
     (namespace, name, id): (&Name, &Name, ServiceId),
-    spec: ServiceSpec,
+    mut spec: ServiceSpec,
     pulls: Vec<PendingImage>,
     owner: Option<&OwnerReference>,
 ) -> Result<(), ApiError> {
     let object = format!("service {namespace}/{name}");
     let now = builder.now;
+    fit_cluster_version(builder.state, &mut spec);
     validate::service(&object, &spec)?;
     validate::grow(builder, &object, None, spec.mode)?;
     let ports = builder.network.ports(&object, id, namespace, &spec.ports)?;
@@ -299,6 +322,7 @@ impl<'a> Update<'a> {
         mut spec: ServiceSpec,
         cause: UpdateCause,
     ) -> Result<Self, ApiError> {
+        fit_cluster_version(builder.state, &mut spec);
         let pulls = resolve_images(builder, existing, &mut spec, cause)?;
         let kept = match matches!(cause, UpdateCause::Apply | UpdateCause::Image) {
             true => followed::keep_digest(builder.state, existing, &mut spec),

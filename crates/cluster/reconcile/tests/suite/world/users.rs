@@ -125,6 +125,7 @@ fn random_update(rng: &mut Rng) -> UpdateConfig {
         batch_percent: rng.one_in(4).then(|| 1 + rng.below(100) as u32),
         progress_deadline: DurationMs::secs(rng.below(3) * 60),
         strategy: random_strategy(rng),
+        ..UpdateConfig::default()
     }
 }
 

@@ -26,6 +26,7 @@ mod relief;
 mod scale;
 mod sleep;
 mod surge;
+mod trials;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -163,6 +164,7 @@ impl Checker {
                         Some(Object::Service(before)) => {
                             self.check_scale(now, before, service);
                             self.check_sleep(now, before, service, nodes);
+                            self.check_verdict(now, before, service);
                             self.job_changed(now, before, service);
                         }
                         Some(_) | None => self.check_run(now, service),
@@ -189,6 +191,7 @@ impl Checker {
         for service in touched {
             self.check_slots(now, service);
             self.check_rollout(now, service);
+            self.check_trial(now, service);
         }
     }
 

@@ -104,6 +104,7 @@ fn a_canary_gets_its_percentage_while_the_others_are_full() {
     service.ingress.as_mut().expect("rules").split = Some(TrafficSplit {
         percent: 10,
         replicas: [ReplicaId(2)].into(),
+        ..TrafficSplit::default()
     });
     fixture.rig.apply(&[service]);
     let _clients: Vec<_> = (0..10).map(|_| fixture.get("/")).collect();

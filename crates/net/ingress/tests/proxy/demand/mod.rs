@@ -4,3 +4,4 @@ mod balancing;
 mod fixture;
 mod queueing;
 mod sleep;
+mod trials;

@@ -51,7 +51,8 @@ fn each_request_is_drawn_at_random_and_counts_for_its_revision() {
         request.respond(code);
         assert_eq!(status(&mut client), code);
         let evidence = take(&fixture);
-        let (new, old) = (u32::from(is_new), u32::from(!is_new));
+        let new = u32::from(is_new);
+        let old = u32::from(!is_new);
         assert_eq!((evidence.new.failed, evidence.new.latencies.len()), (new, 0));
         assert_eq!(
             (evidence.old.succeeded, evidence.old.latencies.iter().sum()),

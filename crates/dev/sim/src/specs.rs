@@ -461,7 +461,6 @@ pub fn healed(spec: &ServiceSpec) -> ServiceSpec {
     healed.placement = Placement::default().into();
     healed.template.containers[0].resources = Resources::default();
     healed.ports.clear();
-    healed.ingress.clear();
     healed.template.containers[0].spec.environment.remove(ERRORS_VARIABLE);
     if let RolloutEngine::Batches(config) = &mut *healed.update {
         config.strategy = RolloutStrategy::Rolling;

@@ -582,8 +582,13 @@ fn repair(view: &State, env: &Seeded, name: &str) -> Result<Transaction, ApiErro
     if present.deleting {
         return Ok(Transaction::default());
     }
-    let healed = specs::healed(&present.spec);
+    let mut healed = specs::healed(&present.spec);
     if healed != *present.spec {
+        // Only a new rollout clears the failure of one that was rolled back.
+        let has_failed = gantry_reconcile::converged(view, present.id).failed;
+        if has_failed && !present.spec.replaces_replicas(&healed) {
+            healed.restart_generation += 1;
+        }
         return apply(view, env, name, healed);
     }
     let edit = ServiceEdit {

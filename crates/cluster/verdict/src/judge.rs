@@ -137,11 +137,14 @@ impl Judge {
         if situation.capacity <= 0.0 {
             return;
         }
-        if (recent as f64).max(self.record.old.counts.started) >= CLIENT_REQUESTS_MIN {
+        // The first share needs the current rate, which is higher than the recent one if the clients have just come.
+        let has_listened = now >= reported_at + LISTEN_TIME;
+        let is_busy = self.record.old.counts.started >= CLIENT_REQUESTS_MIN;
+        if is_busy || (has_listened && recent as f64 >= CLIENT_REQUESTS_MIN) {
             self.began_at = Some(now);
             self.attempt_at = now;
             self.set_share(situation, now);
-        } else if now >= reported_at + LISTEN_TIME {
+        } else if has_listened {
             let reason = "the service gets almost no requests through the ingress";
             self.trial.conclude(TrialVerdict::NotJudged, reason);
         }

@@ -82,7 +82,7 @@ configs:
             connections,
             ..stream(&format!("{}:80", Lab::address("h2")))
         }];
-        let what = format!("{what}, {} replicas", self.replicas);
+        let what = format!("{what}, scale {}", self.replicas);
         under_load(&self.cluster, Path::new(LOAD), &streams, ("trials", &what), || {
             std::thread::sleep(TRAFFIC_HISTORY_STEP);
             event();

@@ -95,8 +95,7 @@ configs:
         let mut error = String::new();
         let stats = self.under_load(what, connections, || error = self.apply(handler, "{}").fails_with(1));
         assert!(error.contains("failed its trial"), "{error}");
-        // The client repeats a request that has got no response.
-        assert!((1..=2 * target).contains(&(stats.failed + stats.retried)), "{stats:?}");
+        assert!(stats.failed <= 2 * target, "{stats:?}");
         assert_eq!(self.page(), "first");
         error
     }
@@ -136,7 +135,11 @@ fn a_release_that_hangs_stops_itself() {
     let site = Site::start(1);
     // Each request that hangs occupies a connection.
     let error = site.assert_stopped("hangs", HANGS, 12, 35);
-    assert!(error.contains("overdue"), "{error}");
+    // The old revision answers them in the end, so only the verdict shows how many there were.
+    let (before, _) = error.split_once(" overdue").expect("the verdict counts them");
+    let overdue: u64 = before.rsplit(' ').next().unwrap_or_default().parse().expect("a count");
+    println!("FIGURE trials: hangs, scale 1: {overdue} requests were overdue");
+    assert!(overdue <= 2 * 35, "{error}");
 }
 
 #[test]

@@ -51,6 +51,19 @@ pub fn binary() -> String {
     std::env::var("GANTRY_BIN").expect("GANTRY_BIN must be set to the gantry binary; run the tests with tests/run")
 }
 
+/// Returns the path of another program of the workspace, which `tests/run` builds with the tests.
+///
+/// # Panics
+/// Panics if the program has not been built.
+#[must_use]
+pub fn workspace_program(name: &str) -> PathBuf {
+    let test = std::env::current_exe().expect("the test has a path");
+    // How far below the programs Cargo puts a test depends on its version.
+    let mut candidates = test.ancestors().skip(1).map(|dir| dir.join(name));
+    let found = candidates.find(|path| path.is_file());
+    found.unwrap_or_else(|| panic!("{name} is not built; run the tests with tests/run"))
+}
+
 impl Cluster {
     /// Starts a cluster and waits until it is ready.
     ///

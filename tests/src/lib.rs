@@ -26,7 +26,7 @@ mod remedy;
 mod shared;
 mod wait;
 
-pub use cluster::{Cluster, ClusterSpec, binary};
+pub use cluster::{Cluster, ClusterSpec, binary, workspace_program};
 pub use damage::Damage;
 pub use debian::Debian;
 pub use docker::{Docker, DockerCli};

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use gantry_tests::{CommandOutput, Kubernetes, until};
+use gantry_tests::{CommandOutput, Kubernetes, until, workspace_program};
 use serde_json::Value;
 
 const KUSTOMIZATION: &str = "\
@@ -33,12 +33,7 @@ fn example() -> PathBuf {
 
 /// Starts a cluster with the example's images.
 fn start() -> Option<Kubernetes> {
-    let test = std::env::current_exe().expect("the test has a path");
-    let program = test.ancestors().nth(2).expect("a target directory").join("web-redis");
-    if !program.exists() {
-        eprintln!("SKIP: {} is not built", program.display());
-        return None;
-    }
+    let program = workspace_program("web-redis");
     let cluster = Kubernetes::start(1)?;
     let images = cluster.dir().join("images");
     let built = Command::new(example().join("build-images"))

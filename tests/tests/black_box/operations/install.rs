@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use gantry_tests::{CommandOutput, Lab, Process, binary, busybox_rootfs, until};
+use gantry_tests::{CommandOutput, Lab, Process, binary, busybox_rootfs, until, workspace_program};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -96,8 +96,7 @@ impl Site {
     /// Writes a release into the workstation's home directory.
     fn package(&self) {
         // `cargo xtask` would wait for the lints, which lock the build directory while these tests run.
-        let tests = std::env::current_exe().expect("the test's path");
-        let mut xtask = Command::new(tests.with_file_name("../xtask"));
+        let mut xtask = Command::new(workspace_program("xtask"));
         xtask.env("CARGO_MANIFEST_DIR", checkout().join("crates/dev/xtask"));
         // The release key is created there.
         xtask.env("HOME", self.dir.path());

@@ -271,6 +271,7 @@ impl Agent {
             shutdown.clone(),
         );
         let connection_demand = datapath.connection_demand();
+        let trials = node::trials::NodeTrials::new(datapath.connection_counters());
         let network = ServiceNetwork::new(datapath, dns);
         let volumes = LocalVolumes::new(config.data_dir.clone());
         let shared = Arc::new(Shared {
@@ -287,6 +288,7 @@ impl Agent {
             cluster_view: arc_swap::ArcSwap::default(),
             ingress: NodeIngress::new(&config),
             connection_demand,
+            trials,
             lease: Lease::open(&config.run_dir),
             evictions: Default::default(),
             node_shutdown: Default::default(),

@@ -57,6 +57,7 @@ impl Fixture {
             cluster_view: Default::default(),
             ingress: Default::default(),
             connection_demand: Default::default(),
+            trials: Default::default(),
             lease: Lease::open(self.run.path()),
             dynamic_info: Default::default(),
             evictions: Default::default(),

@@ -212,6 +212,7 @@ impl Datapath {
                 self.retry.reset();
                 self.publish_tunnels();
                 self.update_ingress(is_saved_set, now).await;
+                self.shared.trials.follow(&self.shared.cluster_view.load().services);
                 // The leader stops a sleeping service's replicas after the acknowledgement, unless it has a report of their clients.
                 if self.shared.demand.follow(&self.shared.cluster_view.load().services) {
                     self.shared.report_demand(Occasion::Sleep).await;

@@ -46,6 +46,8 @@ pub struct Shared {
     pub ingress: NodeIngress,
     /// The connections to the virtual IPs and published ports of the frontends that have a demand policy.
     pub connection_demand: gantry_datapath::ConnectionDemand,
+    /// The trials that this node observes.
+    pub trials: super::trials::NodeTrials,
     /// The demand that has not been reported yet.
     pub demand: DemandMeter,
     /// The lease that exclusive replicas run under.

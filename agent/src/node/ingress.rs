@@ -38,8 +38,6 @@ pub struct NodeIngress {
     state: Mutex<State>,
     /// Follows the process of `state`, which is locked for as long as an update takes.
     source: watch::Sender<Option<Arc<DemandSource>>>,
-    /// The services that are on trial.
-    pub(crate) trials: watch::Sender<BTreeSet<ServiceId>>,
 }
 
 /// A process whose demand is measured.
@@ -85,7 +83,6 @@ impl NodeIngress {
             selection: std::sync::Mutex::default(),
             state: Mutex::default(),
             source: watch::Sender::new(None),
-            trials: watch::Sender::default(),
         }
     }
 
@@ -156,9 +153,6 @@ impl NodeIngress {
         let Some(spec) = &self.spec else { return true };
         let (content, has_external_hosts) = {
             let selection = self.select(cluster_view);
-            if *self.trials.borrow() != *selection.trials() {
-                self.trials.send_replace(selection.trials().clone());
-            }
             (selection.content().clone(), selection.has_external_hosts())
         };
         let bridge = cluster_view.node.as_ref().and_then(|node| node.subnet.address(1));

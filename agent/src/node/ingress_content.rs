@@ -3,7 +3,7 @@
 //! **Invariant:** the work depends on the difference between two views, not on the number of routes.
 //! **Invariant:** the ingress process receives only the secrets that its rules and listeners use.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gantry_ingress::{SnapshotDelta, external_name};
@@ -88,8 +88,6 @@ pub(super) struct IngressSelection {
     tls_rules: isize,
     /// The number of frontends and rules that lead out of the cluster.
     external: isize,
-    /// The services that are on trial.
-    trials: BTreeSet<ServiceId>,
 }
 
 impl IngressSelection {
@@ -112,10 +110,6 @@ impl IngressSelection {
                     self.count_rule(rule, true, step);
                 }
             }
-            match new.and_then(|frontend| frontend.split()?.trial) {
-                Some(_) => self.trials.insert(id),
-                None => self.trials.remove(&id),
-            };
             set(&mut self.content.frontends, id, new);
         }
         let routes = std::mem::replace(&mut self.content.routes, view.routes.clone());
@@ -132,10 +126,6 @@ impl IngressSelection {
 
     pub(super) const fn content(&self) -> &IngressContent {
         &self.content
-    }
-
-    pub(super) const fn trials(&self) -> &BTreeSet<ServiceId> {
-        &self.trials
     }
 
     /// Returns whether the ingress connects to a host outside the cluster.

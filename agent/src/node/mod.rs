@@ -14,3 +14,4 @@ pub(crate) mod pod_tokens;
 pub(crate) mod report;
 pub(crate) mod scans;
 pub(crate) mod shutdown;
+pub(crate) mod trials;

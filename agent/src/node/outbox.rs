@@ -269,6 +269,7 @@ impl StatusOutbox {
         let mut inner = self.lock();
         let unsent = inner.trials.entry(service).or_default();
         unsent.recent_requests = report.recent_requests;
+        unsent.recent_connections = report.recent_connections;
         unsent.evidence.extend(report.evidence);
         let excess = unsent.evidence.len().saturating_sub(EVIDENCE_MAX);
         unsent.evidence.drain(..excess);

@@ -32,7 +32,8 @@ fn record() -> Record {
 
 fn set() -> Vec<Assignment> {
     let split = json!({
-        "percent": 0, "replicas": [2], "neighbors": [1], "trial": { "revision": 2, "attempt": 0, "share_ppm": 40_000 },
+        "percent": 0, "replicas": [2], "neighbors": [1],
+        "trial": { "service": 1, "is_in_place": false, "revision": 2, "attempt": 0, "share_ppm": 40_000 },
         "held": [{ "replica": 2, "node": 1, "address": "10.128.0.3", "slot": { "index": 1 } }],
     });
     let others = json!([
@@ -43,7 +44,7 @@ fn set() -> Vec<Assignment> {
             "ports": [{ "published": 8080, "protocol": "tcp", "target": 80, "mode": "ingress" }],
             "endpoints": [{ "replica": 1, "node": 1, "address": "10.128.0.2", "slot": { "index": 1 } }],
             "hosts": [{ "replica": 1, "address": "10.128.0.2", "slot": { "index": 1 }, "hostname": "web-1" }],
-            "ingress": { "rules": [], "split": split },
+            "trial_split": split,
         },
         {
             "item": "data", "id": 3, "kind": "config", "namespace": "shop", "name": "site", "version": 1,

@@ -117,12 +117,17 @@ impl<K: Ord + Clone> History<K> {
         }
     }
 
-    /// Returns the sum of the first values of a series in the last `period`.
-    pub(super) fn recent_total(&self, key: &K, period: DurationMs) -> u32 {
+    /// Returns the sums of the values of a series in the last `period`.
+    pub(super) fn recent_totals(&self, key: &K, period: DurationMs) -> Values {
         let before = self.newest.saturating_sub(narrow(period.0 / self.step.0));
         let points = self.series.get(key).into_iter().flatten().rev();
-        let recent = points.take_while(|(tick, _)| *tick > before);
-        recent.fold(0, |total: u32, (_, values)| total.saturating_add(values[0]))
+        let mut totals = Values::default();
+        for (_, values) in points.take_while(|(tick, _)| *tick > before) {
+            for (total, value) in totals.iter_mut().zip(values) {
+                *total = total.saturating_add(*value);
+            }
+        }
+        totals
     }
 
     /// Iterates over the series, each with the ticks and values of its intervals.

@@ -4,6 +4,7 @@
 //! Out of scope: standalone containers, which belong to no namespace.
 
 mod autoscaling;
+mod connections;
 mod demand;
 mod history;
 mod reporter;
@@ -16,7 +17,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use gantry_model::assignment::FrontendAssignment;
-use gantry_model::trial::RECENT_PERIOD;
+use gantry_model::trial::{RECENT_PERIOD, TrafficCount};
 use gantry_model::{ApiError, DurationMs, Name, ReplicaId, Timestamp};
 use gantry_proto::api::{MeasuredNode, MeasuredService};
 use gantry_proto::internal::{PeakUsage, UsageQuery, UsageSums};
@@ -159,9 +160,10 @@ impl Recorder {
         }
     }
 
-    fn recent_requests(&self, frontend: &FrontendAssignment) -> u32 {
+    fn recent_requests(&self, frontend: &FrontendAssignment) -> TrafficCount {
         let key = format!("{}/{}", frontend.namespace, frontend.name);
-        self.histories().fine_traffic.recent_total(&key, RECENT_PERIOD)
+        let [total, _client_errors, failed] = self.histories().fine_traffic.recent_totals(&key, RECENT_PERIOD);
+        TrafficCount { total, failed }
     }
 
     /// Waits for the next multiple of `step`, and returns the multiples after `last`. There are several if a sample was missed.

@@ -544,8 +544,9 @@ fn write_resource(verb: &str, request: api::WriteRequest) -> Derived {
 fn write_service(verb: &str, metadata: &api::ObjectMeta, service: api::Service) -> Derived {
     let spec = ServiceSpec::from_proto(service.spec).map_err(|error| error.within("service.spec"))?;
     let mut requirement = on_service(verb, SERVICES, (&metadata.namespace, &metadata.name));
-    // Network policies admit a one-off command as its service.
-    if let Some(origin) = spec.one_off_of() {
+    // Network policies admit a one-off command as its service. The test of a trial is one, with the secrets of its job.
+    let test = spec.update.batches().and_then(|config| config.trial.test.as_ref());
+    for origin in spec.one_off_of().into_iter().chain(test) {
         let on_origin = on_service(UPDATE, SERVICES, (&metadata.namespace, origin.as_str()));
         requirement.permissions.extend(on_origin.permissions);
     }
@@ -633,6 +634,19 @@ mod tests {
         let permissions = derive(request.clone())?.permissions;
         let texts: Vec<String> = permissions.iter().map(ToString::to_string).collect();
         Ok(texts.join("; "))
+    }
+
+    #[test]
+    fn naming_a_test_requires_the_permission_to_update_its_job() {
+        let mut spec = ServiceSpec::default();
+        spec.update.batches_mut().trial.test = "backup".parse().ok();
+        let service = api::Service {
+            spec: Some(spec.to_proto()),
+            ..api::Service::default()
+        };
+        let needed = write_service(UPDATE, &api::ObjectMeta::default(), service).expect("valid");
+        let mut permissions = needed.permissions.iter().map(ToString::to_string);
+        assert!(permissions.any(|text| text.starts_with("update services 'backup'")));
     }
 
     #[test]

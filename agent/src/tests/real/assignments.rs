@@ -28,6 +28,7 @@ pub(super) fn service(name: &str, vip: Ipv4Addr) -> Assignment {
         node_access: Default::default(),
         one_off_of: None,
         floating: None,
+        trial_split: None,
         demand: None,
         hosts: Vec::new(),
     }))

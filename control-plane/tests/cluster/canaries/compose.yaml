@@ -51,7 +51,7 @@ x-omitted:
     runtime scale shm_size size sleep soft standby start start_interval start_period starting_deadline stateful
     stdin_open stop_grace_period stop_signal storage_opt strategy strip subnet succeeded success_threshold suspend tcp
     timeout trial ttl tty uid ulimits update_config use_api_socket userns_mode uts verify weekly window yearly
-    max_concurrency queue scale_down_after sleep_after follow versions rollback host_access
+    max_concurrency max_error_rate max_latency queue scale_down_after sleep_after follow versions rollback host_access
     body_buffer connect_timeout http_only idle_timeout partitioned retry_statuses retry_timeout same_site secure
     send_timeout transport
   names of other objects: >-

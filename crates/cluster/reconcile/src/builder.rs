@@ -419,7 +419,7 @@ impl<'a> PlanBuilder<'a> {
         // Other nodes may not have learned yet that a shutdown has made the replica unready.
         let is_leaving = replica.is_active() && replica.observed.is_interrupted_by_shutdown();
         // A replica that is unhealthy is in the routes while no other is ready.
-        // A held one may get requests from the ingress.
+        // A held one may get a share of the traffic.
         if replica.is_ready()
             || is_leaving
             || crate::requirements::unhealthy::is_kept_unhealthy(self.view.state, replica)

@@ -1,10 +1,9 @@
 //! What a judge has seen in all attempts: the totals for users, and the old revision's behaviour as a baseline.
 
 use std::collections::VecDeque;
-use std::fmt;
 
 use gantry_model::DurationMs;
-use gantry_model::trial::{Evidence, LATENCY_BUCKETS, Outcomes, add_failing_path, latency_bound_ms};
+use gantry_model::trial::{Evidence, LATENCY_BUCKETS, Outcomes, TrafficCount, add_failing_path, latency_bound_ms};
 
 /// The period over which rates are current.
 const WINDOW: DurationMs = DurationMs::secs(2);
@@ -97,19 +96,18 @@ impl Figures {
         self.counts.add(outcomes);
         self.latencies.add(&outcomes.latencies);
     }
-}
 
-impl fmt::Display for Figures {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+    /// Describes them in a few words. `unit` is what they count, in the plural.
+    pub(crate) fn describe(&self, unit: &str) -> String {
         let counts = &self.counts;
-        write!(formatter, "{} of {} requests failed", counts.failed, counts.started)?;
+        let mut text = format!("{} of {} {unit} failed", counts.failed, counts.started);
         if counts.overdue > 0.0 {
-            write!(formatter, ", {} overdue", counts.overdue)?;
+            text.push_str(&format!(", {} overdue", counts.overdue));
         }
-        match self.latencies.upper_quartile() {
-            Some(bucket) => write!(formatter, ", p75 latency {:.0} ms", latency_bound_ms(bucket)),
-            None => Ok(()),
+        if let Some(bucket) = self.latencies.upper_quartile() {
+            text.push_str(&format!(", p75 latency {:.0} ms", latency_bound_ms(bucket)));
         }
+        text
     }
 }
 
@@ -121,12 +119,12 @@ struct Slice {
     new: Counts,
 }
 
-/// The evidence of a whole trial.
+/// The evidence of a whole trial about one kind of traffic.
 #[derive(Debug, Default)]
 pub(crate) struct Record {
     pub(crate) old: Figures,
     pub(crate) new: Figures,
-    failing_paths: Vec<String>,
+    pub(crate) failing_paths: Vec<String>,
     /// The old revision outside its outages.
     baseline: Counts,
     /// The last [`WINDOW`], oldest first.
@@ -159,6 +157,23 @@ impl Record {
         }
     }
 
+    /// Adds what the old revision did before the trial, because in place it may be gone before it has served anything more.
+    pub(crate) fn add_history(&mut self, history: TrafficCount) {
+        let outcomes = Outcomes {
+            started: history.total,
+            succeeded: history.total.saturating_sub(history.failed),
+            failed: history.failed.min(history.total),
+            ..Outcomes::default()
+        };
+        self.old.add(&outcomes);
+        self.baseline.add(&outcomes);
+    }
+
+    /// Returns the requests of both revisions.
+    pub(crate) fn total(&self) -> f64 {
+        self.old.counts.started + self.new.counts.started
+    }
+
     fn current(&self, count: impl Fn(&Slice) -> f64) -> f64 {
         self.slices.iter().map(count).sum()
     }
@@ -189,15 +204,5 @@ impl Record {
 
     pub(crate) fn usual_overdue_rate(&self) -> f64 {
         self.baseline.overdue / (self.baseline.started + PRIOR_REQUESTS)
-    }
-}
-
-impl fmt::Display for Record {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "new: {}; old: {}", self.new, self.old)?;
-        match self.failing_paths.is_empty() {
-            true => Ok(()),
-            false => write!(formatter, "; failing paths: {}", self.failing_paths.join(" ")),
-        }
     }
 }

@@ -7,7 +7,7 @@ const TOLERATED_RATIO: f64 = 1.5;
 const SUSPECTED_RATIOS: [f64; 4] = [3.0, 10.0, 30.0, 1000.0];
 
 /// By Ville's inequality, a tolerated ratio ever reaches this likelihood ratio with a probability of at most 1 in 200.
-const ALARM_LEVEL: f64 = 200.0;
+pub(crate) const ALARM_LEVEL: f64 = 200.0;
 
 /// Tests whether one side has clearly more than its share of the events of both. It is a mixture of likelihood ratios (an e-process).
 #[derive(Debug, Default)]
@@ -47,6 +47,22 @@ impl Hypotheses {
             good,
             bad: (good + margin).max(good * TOLERATED_RATIO),
         }
+    }
+
+    /// Returns the rates that are clearly below and clearly above a limit of at most 0.5. At the limit itself, either may win.
+    pub(crate) fn beside_limit(limit: f64) -> Self {
+        let limit = limit.clamp(0.001, 0.5);
+        Self {
+            good: limit / TOLERATED_RATIO,
+            bad: limit * TOLERATED_RATIO,
+        }
+    }
+
+    /// Returns "about as often as in the old revision" against "in a further quarter of all cases". The first is at least 5 %, so that a
+    /// few events condemn nothing.
+    pub(crate) fn far_above(old_rate: f64) -> Self {
+        let good = (old_rate * TOLERATED_RATIO).clamp(0.05, 0.7);
+        Self { good, bad: good + 0.25 }
     }
 
     /// Returns the logarithm of the likelihood ratio of `events` in `requests`. It is positive if they favour the good hypothesis.

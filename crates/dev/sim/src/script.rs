@@ -504,6 +504,7 @@ fn add_relabeling(steps: &mut Vec<Step>, seed: u64) {
         if has_limits {
             spec.behavior.semantics = Semantics::Kubernetes;
             *spec.update = RolloutEngine::Window(RolloutLimits {
+                obeys_trial: false,
                 replacement: Replacement::Rolling,
                 max_surge: Amount::Count(1),
                 max_unavailable: Amount::Count(1),

@@ -41,7 +41,9 @@ use crate::tcp_endpoints::TcpEndpoints;
 use crate::tunnel::{DegradedPath, Tunnels};
 use crate::udp_endpoints::UdpEndpoints;
 use crate::watch::{Drift, DriftKind, DriftWatcher};
-use crate::{Connections, ListeningPorts, NetworkError, flows, namespace, nft, nft_netlink, sockets};
+use crate::{
+    ConnectionCounters, Connections, ListeningPorts, NetworkError, flows, namespace, nft, nft_netlink, sockets,
+};
 
 /// How long to wait for a plan that includes a new replica. It normally follows the assignment within milliseconds, but
 /// may never arrive without a server.
@@ -187,6 +189,11 @@ impl NodeDatapath {
     /// Returns the prober of this datapath.
     pub fn prober(&self) -> Arc<Prober> {
         Arc::clone(&self.prober)
+    }
+
+    /// Returns the counters of the connections that this node has passed to replicas.
+    pub fn connection_counters(&self) -> ConnectionCounters {
+        ConnectionCounters::new(Arc::clone(&self.netfilter), flows::table(&self.names.table))
     }
 
     /// Returns the measurement of the connections to the frontends that have a demand policy.

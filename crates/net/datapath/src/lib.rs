@@ -14,6 +14,7 @@
 
 mod builds;
 mod config;
+mod connection_counters;
 mod conntrack;
 mod conntrack_cleaner;
 mod datapath;
@@ -47,6 +48,7 @@ mod program;
 mod reachability;
 mod repair_backoff;
 mod routes;
+mod set_counters;
 mod sockets;
 mod spare_namespaces;
 mod sysctl;
@@ -58,6 +60,7 @@ mod wireguard;
 
 pub use builds::load_build_rules;
 pub use config::Config;
+pub use connection_counters::{ConnectionCounters, ConnectionCounts, CountsByReplica};
 pub use datapath::{NetworkProblems, NodeDatapath, Report};
 pub use demand::ConnectionDemand;
 #[cfg(feature = "fuzzing")]

@@ -22,7 +22,7 @@ const UNWATCHED_US_MAX: u64 = 3_000_000;
 /// The tallies of the current steps, and of earlier ones whose requests are still in progress.
 pub(crate) struct Trials {
     env: Arc<dyn Env>,
-    tallies: Mutex<HashMap<(ServiceId, TrialStep), Arc<Tally>>>,
+    tallies: Mutex<HashMap<TrialStep, Arc<Tally>>>,
     taken_at_us: AtomicU64,
 }
 
@@ -45,9 +45,9 @@ impl Trials {
     }
 
     /// Returns what counts the requests of a service, if `split` belongs to a trial.
-    pub(crate) fn observer(&self, service: ServiceId, split: &TrafficSplit) -> Option<Observer> {
+    pub(crate) fn observer(&self, split: &TrafficSplit) -> Option<Observer> {
         let mut tallies = lock(&self.tallies);
-        let tally = tallies.entry((service, split.trial?)).or_insert_with(|| {
+        let tally = tallies.entry(split.trial?).or_insert_with(|| {
             Arc::new(Tally {
                 env: Arc::clone(&self.env),
                 counts: Mutex::default(),
@@ -65,12 +65,12 @@ impl Trials {
         let now_us = self.env.monotonic_us();
         self.taken_at_us.store(now_us, Relaxed);
         let mut taken: BTreeMap<ServiceId, Vec<Evidence>> = BTreeMap::new();
-        lock(&self.tallies).retain(|(service, step), tally| {
+        lock(&self.tallies).retain(|step, tally| {
             // Read first, so that nothing is added after the last evidence has been taken.
             let is_in_use = Arc::strong_count(tally) > 1;
             let evidence = lock(&tally.counts).take(now_us);
             if evidence != Evidence::default() {
-                let of_service = taken.entry(*service).or_default();
+                let of_service = taken.entry(step.service).or_default();
                 of_service.push(Evidence {
                     step: *step,
                     ..evidence
@@ -165,6 +165,8 @@ pub(crate) enum Ending<'a> {
     Success,
     /// With the path of the request.
     Failure(&'a str),
+    /// A failure to connect, with the path of the request.
+    Refusal(&'a str),
     /// It shows nothing about the replica.
     Unrelated,
 }
@@ -192,8 +194,11 @@ impl Observation {
                     outcomes.add_latency(now_us.saturating_sub(self.key.0));
                 }
             }
-            Ending::Failure(path) => {
+            Ending::Failure(path) | Ending::Refusal(path) => {
                 increment(&mut outcomes.failed);
+                if matches!(ending, Ending::Refusal(_)) {
+                    increment(&mut outcomes.refused);
+                }
                 if self.is_new {
                     add_failing_path(&mut counts.evidence.failing_paths, path);
                 }

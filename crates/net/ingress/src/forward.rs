@@ -360,10 +360,8 @@ fn ending_of<'a>(result: &Result<Response<ReplicaBody>, AttemptError>, path: &'a
     };
     match result {
         Ok(response) if !is_server_error(response) => Ending::Success,
-        Ok(_)
-        | Err(AttemptError::Unreachable(_) | AttemptError::Lost | AttemptError::Failed(ForwardError::TimedOut)) => {
-            Ending::Failure(path)
-        }
+        Err(AttemptError::Unreachable(_)) => Ending::Refusal(path),
+        Ok(_) | Err(AttemptError::Lost | AttemptError::Failed(ForwardError::TimedOut)) => Ending::Failure(path),
         Err(AttemptError::Stale | AttemptError::Failed(_)) => Ending::Unrelated,
     }
 }

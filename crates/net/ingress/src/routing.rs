@@ -94,17 +94,19 @@ enum Share {
 }
 
 impl Share {
-    fn of(split: &TrafficSplit, trials: &Arc<Trials>) -> Self {
-        match split.trial {
-            Some(step) => Self::Trial {
+    /// Returns `None` if the revisions are only compared.
+    fn of(split: &TrafficSplit, trials: &Arc<Trials>) -> Option<Self> {
+        match split.deciding_trial() {
+            Some(step) => Some(Self::Trial {
                 step,
                 random: trials.random_seed().into(),
                 trials: Arc::clone(trials),
-            },
-            None => Self::Canary {
+            }),
+            None if split.trial.is_some() && split.percent == 0 => None,
+            None => Some(Self::Canary {
                 percent: split.percent,
                 credit: Cell::new(0),
-            },
+            }),
         }
     }
 
@@ -258,12 +260,12 @@ impl Routing {
             queue,
             policy: frontend.demand.as_deref().copied().unwrap_or_default(),
             endpoints: frontend.endpoints.len() + split.map_or(0, |split| split.held.len()),
-            share: split.map(|split| Share::of(split, &self.trials)),
+            share: split.and_then(|split| Share::of(split, &self.trials)),
             ..Pool::default()
         };
         // A rule that only one revision serves compares nothing. Before there is a share, the old revision's requests are the baseline.
         let compared = split.filter(|split| split.held.is_empty() || pool.has_both_revisions());
-        let observer = compared.and_then(|split| self.trials.observer(frontend.id, split));
+        let observer = compared.and_then(|split| self.trials.observer(split));
         pool.observer = observer.map(Rc::new);
         Some(pool)
     }

@@ -18,9 +18,14 @@
 //! The table also tracks which replicas have UDP flows, because removing such a replica requires a scan of the whole
 //! conntrack table, which takes 20 ms. It does the same for recent TCP connections, which a drain also has to wait for.
 //!
+//! It counts the connections that this node has translated, by replica, as evidence for trials. That is always on, so that a trial knows at
+//! once whether a service has clients.
+//!
 //! Finally, it rate-limits DNS queries so that one client cannot starve the others.
 //!
 //! **Invariant:** connections that do not go to a replica pool keep the host's settings.
+
+use gantry_model::trial::CONNECTION_GAP_MAX;
 
 use crate::addresses::any_of;
 use crate::{Plan, ProbeAddresses, ipv6};
@@ -50,6 +55,14 @@ pub const UDP_ENDPOINTS_SET: &str = "udp_endpoints";
 pub const TCP_ENDPOINTS_SET: &str = "tcp_endpoints";
 /// How long an address stays in that set, in seconds: as long as the kernel keeps the entry of an unanswered SYN.
 pub const TCP_ENDPOINT_TIMEOUT_S: u64 = 120;
+
+/// Names of the sets that count translated TCP connections by their target: those that were opened, those that it has accepted, and those
+/// that it has refused or reset.
+pub const OPENED_SET: &str = "opened";
+/// See [`OPENED_SET`].
+pub const ACCEPTED_SET: &str = "accepted";
+/// See [`OPENED_SET`].
+pub const RESET_SET: &str = "reset_by";
 
 /// Renders the whole table, replacing any existing table of that name.
 #[must_use]
@@ -84,6 +97,7 @@ pub fn render_flows(plan: &Plan, table: &str) -> String {
          add chain ip {table} unroutable {{ type filter hook prerouting priority -90; policy accept; }}\n\
          add rule ip {table} unroutable ip daddr {subnet} ip daddr != {gateway} tcp flags & (syn | rst) == 0 fib daddr oif missing reject with tcp reset\n"
     );
+    let text = text + &render_counters(table);
     if plan.has_ipv6() {
         format!("{text}{}", ipv6::translate(&text))
     } else {
@@ -91,11 +105,29 @@ pub fn render_flows(plan: &Plan, table: &str) -> String {
     }
 }
 
+/// Renders the counters of connections.
+///
+/// A reset counts only with the flag ACK, which it has if it refuses a connection or if the program aborts one. A reset without it answers
+/// data that arrives after an orderly close, such as the last message of a TLS client.
+fn render_counters(table: &str) -> String {
+    let timeout_s = CONNECTION_GAP_MAX.to_std().as_secs();
+    let declare =
+        |set| format!("add set ip {table} {set} {{ type ipv4_addr; flags dynamic,timeout; timeout {timeout_s}s; }}\n");
+    let sets = [OPENED_SET, ACCEPTED_SET, RESET_SET].map(declare).concat();
+    let reply = "ct direction reply ct status dnat";
+    format!(
+        "{sets}\
+         add rule ip {table} post tcp flags & (syn | ack) == syn ct status dnat update @{OPENED_SET} {{ ip daddr counter }}\n\
+         add rule ip {table} unroutable tcp flags & (syn | ack) == syn | ack {reply} update @{ACCEPTED_SET} {{ ip saddr counter }}\n\
+         add rule ip {table} unroutable tcp flags & (rst | ack) == rst | ack {reply} update @{RESET_SET} {{ ip saddr counter }}\n"
+    )
+}
+
 /// Returns the name of an empty marker chain whose presence shows that the table matches this plan.
 #[must_use]
 pub fn flows_marker(plan: &Plan) -> String {
     let families = if plan.has_ipv6() { "both" } else { "ipv4" };
     let pools: Vec<String> = plan.replica_pools.iter().map(ToString::to_string).collect();
-    let name = format!("v10_{}_{}_{families}", pools.join("_"), plan.gateway.subnet);
+    let name = format!("v11_{}_{}_{families}", pools.join("_"), plan.gateway.subnet);
     name.replace(['.', '/'], "_")
 }

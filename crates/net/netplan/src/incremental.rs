@@ -476,6 +476,7 @@ mod tests {
             node_access: Default::default(),
             one_off_of: None,
             floating: None,
+            trial_split: None,
             demand: None,
             hosts: Vec::new(),
         }

@@ -180,6 +180,7 @@ prop_compose! {
             },
             one_off_of: None,
             floating: None,
+ trial_split: None,
             demand: None,
             hosts: Vec::new(),
         }

@@ -35,7 +35,9 @@ function offers({ detail: { rollout }, summary: { name } }: ServiceProps): Offer
     danger: true,
   };
   const hasFailedTrial = rollout?.trial?.verdict === TrialVerdict.FAILED;
-  const isOnTrial = hasFailedTrial || (rollout?.trial !== undefined && rollout.trial.verdict === undefined);
+  // A trial also runs while a stage waits for its promotion.
+  const hasOpenTrial = rollout?.trial !== undefined && rollout.trial.verdict === undefined;
+  const isOnTrial = hasFailedTrial || (hasOpenTrial && rollout.stageReachedAtMs === undefined);
   const promote = isOnTrial ? { confirm: override } : { variant: "primary" as const };
   // Resuming repeats a failed trial, and so ignores nothing.
   const resume = rollout?.pausedByUser || hasFailedTrial ? { variant: "primary" as const } : { confirm: ignore };

@@ -71,7 +71,9 @@ function Progress({ rollout, detail, summary }: ServiceProps & { rollout: Rollou
         <Shares revisions={detail.revisions} target={to} desired={summary.replicas?.desired ?? 0} />
         {detail.stages > 0 && <Stages rollout={rollout} count={detail.stages} />}
       </div>
-      {rollout.trial && <TrialLine trial={rollout.trial} />}
+      {rollout.trial && (
+        <TrialLine trial={rollout.trial} logs={paths.service(summary.namespace, summary.name, "logs")} />
+      )}
       {note && <p className="muted">{capitalize(note)}</p>}
     </Card>
   );
@@ -86,13 +88,21 @@ const VERDICTS: Record<TrialVerdict, [string, Tone]> = {
 };
 
 /** The verdict or the current share, and the figures of both revisions. */
-function TrialLine({ trial: { verdict, sharePpm, summary } }: { trial: Trial }) {
+function TrialLine({ trial, logs }: { trial: Trial; logs: string }) {
+  const { verdict, sharePpm, summary, isInPlace, awaitsTest } = trial;
   const [label, tone] = VERDICTS[verdict ?? TrialVerdict.UNSPECIFIED] ?? VERDICTS[TrialVerdict.UNSPECIFIED];
   const percent = Number((sharePpm / 10_000).toPrecision(2));
+  const hasShare = verdict === undefined && !isInPlace && !awaitsTest;
+  const note = verdict === undefined && awaitsTest ? "waiting for its test" : summary;
   return (
     <p className="row wrap">
-      <Badge tone={tone}>{verdict === undefined ? `${label} with ${percent} % of the requests` : label}</Badge>
-      <span className="muted">{capitalize(summary)}</span>
+      <Badge tone={tone}>{hasShare ? `${label} with ${percent} % of the traffic` : label}</Badge>
+      <span className="muted">{capitalize(note)}</span>
+      {verdict === TrialVerdict.FAILED && (
+        <Link className="link" href={logs}>
+          Logs
+        </Link>
+      )}
     </p>
   );
 }

@@ -63,6 +63,8 @@ message! { trial::TrialStep => internal::TrialStep }
 
 message! { trial::TrialReport => internal::TrialReport }
 
+message! { trial::TrafficCount => internal::TrafficCount }
+
 message! { trial::Evidence => internal::Evidence }
 
 message! { trial::Outcomes => internal::Outcomes }

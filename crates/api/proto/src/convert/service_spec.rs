@@ -47,7 +47,10 @@ message! { spec::UpdateConfig => api::UpdateConfig {
     strategy,
     has_fixed_pace,
     skips_trial,
+    trial,
 } }
+
+message! { spec::TrialConfig => api::TrialConfig }
 
 message! { spec::RolloutLimits => api::RolloutLimits }
 

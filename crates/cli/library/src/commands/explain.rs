@@ -4,7 +4,7 @@
 use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::{Client, next_message};
-use gantry_model::object::Replica;
+use gantry_model::object::{Replica, Rollout};
 use gantry_model::resource::Kind;
 use gantry_model::{ApiError, ErrorCode, plural};
 use gantry_proto::Convert;
@@ -142,7 +142,7 @@ fn url_text(reply: &UrlExplanation, colored: bool) -> String {
     lines.join("\n") + "\n"
 }
 
-/// Returns the last log lines of the newest revision of a service or replica, if one of its containers is failing.
+/// Returns the last log lines of the newest revision of a service or replica, if one of its containers is failing or it has failed its trial.
 async fn last_logs(client: &Client, request: &ExplainRequest) -> String {
     let replicas = client
         .replicas(&request.namespace, &request.object)
@@ -156,9 +156,18 @@ async fn last_logs(client: &Client, request: &ExplainRequest) -> String {
             .ok(),
         None => None,
     };
-    let culprit = newest.and_then(|revision| Culprit::among(&replicas, service.as_ref(), revision));
+    let rollout = service.as_ref().and_then(|service| service.rollout.as_deref());
+    let has_failed_trial = rollout.and_then(Rollout::failed_trial).is_some();
+    let culprit = match service.as_ref().zip(rollout.and_then(Rollout::failed_test)) {
+        Some((service, run)) => {
+            let of_run = client.replicas(service.namespace.as_str(), run.as_str()).await;
+            Culprit::among(&of_run.unwrap_or_default(), None, 1)
+        }
+        None => newest.and_then(|revision| Culprit::among(&replicas, service.as_ref(), revision)),
+    };
     let is_ready = |culprit: &Culprit| culprit.replica.is_ready() && culprit.replica.observed.reason.is_none();
-    match culprit.filter(|culprit| culprit.is_failing() && culprit.has_run() && !is_ready(culprit)) {
+    let is_suspect = |culprit: &Culprit| has_failed_trial || (culprit.is_failing() && !is_ready(culprit));
+    match culprit.filter(|culprit| culprit.has_run() && is_suspect(culprit)) {
         Some(culprit) => excerpt::read(client, &culprit).await.text,
         None => String::new(),
     }

@@ -154,7 +154,7 @@ pub fn format_state(service: &Service) -> String {
         RolloutState::Running if let Some(reason) = &rollout.blocked => {
             format!("to {}, {}", rollout.to, reason.summary)
         }
-        RolloutState::Running if rollout.is_on_trial() => format!("to {}, on trial", rollout.to),
+        RolloutState::Running if rollout.awaited_trial().is_some() => format!("to {}, on trial", rollout.to),
         RolloutState::Running => format!("running {direction} {}", rollout.to),
         RolloutState::Paused if rollout.paused_by_user => "paused by the user".to_string(),
         RolloutState::Paused => format!("paused: {}", rollout.message),

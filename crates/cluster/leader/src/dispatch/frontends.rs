@@ -16,7 +16,7 @@ use gantry_model::{LONG_NAME_LENGTH_MAX, ServiceId};
 use gantry_state::{Frontend, State};
 
 use super::targets::{Target, mappings, targets};
-use super::{addresses, demand, ingress, network_policy, node_access};
+use super::{addresses, demand, ingress, network_policy, node_access, splits};
 
 /// Returns what a node's data path needs to know of a frontend, whose owner has `policies`.
 pub fn assignment(state: &State, frontend: Frontend<'_>, policies: Vec<ReplicaPolicy>) -> FrontendAssignment {
@@ -81,6 +81,7 @@ pub fn assignment(state: &State, frontend: Frontend<'_>, policies: Vec<ReplicaPo
         one_off_of: owner.and_then(|service| service.spec.one_off_of().cloned()),
         floating: None,
         demand: demand::policy(state, frontend),
+        trial_split: splits::of_trial(state, frontend),
     };
     addresses::complete(state, frontend, &mut assignment);
     assignment

@@ -1,17 +1,14 @@
 //! Computes a frontend's ingress configuration, which includes the rules of its service, and selects the ingress nodes.
 
-use std::collections::BTreeSet;
-
-use gantry_model::assignment::{Endpoint, FrontendIngress, PreviousRoute, TrafficSplit};
+use gantry_model::NodeId;
+use gantry_model::assignment::{FrontendIngress, PreviousRoute};
 use gantry_model::object::{IngressNodes, IngressRole, Replica, Service};
 use gantry_model::spec::{IngressRule, WeightedBackend};
-use gantry_model::trial::TrialStep;
-use gantry_model::{NodeId, ReplicaId};
-use gantry_reconcile::canary_percent;
 use gantry_state::{Change, Claimant, Frontend, Object, State};
 
 use super::default_certificate;
 use super::routes::resolve_backends;
+use super::splits::{self, served_held};
 
 /// Returns a frontend's ingress configuration, or `None` if no rule leads to it.
 pub fn of(state: &State, frontend: Frontend<'_>) -> Option<FrontendIngress> {
@@ -30,7 +27,7 @@ pub fn of(state: &State, frontend: Frontend<'_>) -> Option<FrontendIngress> {
     Some(FrontendIngress {
         rules,
         created_at: service.created_at,
-        split: split(state, service),
+        split: splits::of_canary(state, service),
         challenges: challenges
             .map(|(token, response)| (token.clone(), response.clone()))
             .collect(),
@@ -120,77 +117,6 @@ fn upstream<'a>(state: &'a State, replica: &Replica, rule: &'a IngressRule) -> O
     let same = same.or_else(|| proxied().find(|declared| declared.own_port() == Some(port)));
     let is_published = spec.ports.iter().any(|declared| declared.target == port);
     same.or(is_published.then_some(rule))?.own_backend()
-}
-
-/// Returns the traffic split of a trial or a canary. That of a canary is the percentage of its current step, even if rounding up to one
-/// replica gives it a larger share of replicas.
-fn split(state: &State, service: &Service) -> Option<TrafficSplit> {
-    let rollout = service.rollout.as_deref()?;
-    let trial = rollout.running_trial().map(|trial| TrialStep {
-        revision: rollout.to,
-        attempt: trial.attempt,
-        share_ppm: trial.share_ppm,
-    });
-    let percent = if trial.is_some() { 0 } else { canary_percent(service)? };
-    let mut held: Vec<Endpoint> = served_held(state, service).filter_map(endpoint_of).collect();
-    held.sort_unstable();
-    let of_new = state
-        .replicas_of(service.id)
-        .filter(|replica| replica.is_endpoint() && replica.revision == rollout.to);
-    let mut replicas: Vec<_> = of_new.map(|replica| replica.id).collect();
-    replicas.extend(held.iter().map(|endpoint| endpoint.replica));
-    replicas.sort_unstable();
-    Some(TrafficSplit {
-        percent,
-        replicas,
-        held,
-        neighbors: trial.map_or_else(Vec::new, |_| neighbors(state, service)),
-        trial,
-    })
-}
-
-/// Iterates over the held replicas that get requests from the ingress: those of a trial with a share, and that of a canary after it.
-fn served_held<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a Replica> {
-    let has_share = service.rollout.as_deref().is_some_and(|rollout| match &rollout.trial {
-        Some(trial) if trial.keeps_old_revision() => rollout.is_running() && trial.share_ppm > 0,
-        Some(_) => canary_percent(service).is_some(),
-        None => false,
-    });
-    has_share.then(|| ready_held(state, service)).into_iter().flatten()
-}
-
-/// Iterates over the held replicas of the current revision that could take requests.
-pub fn ready_held<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a Replica> {
-    state.replicas_of(service.id).filter(|replica| {
-        replica.held
-            && replica.revision == service.revision
-            && replica.is_ready()
-            && replica.node.is_some_and(|node| state.is_ready(node))
-    })
-}
-
-fn endpoint_of(replica: &Replica) -> Option<Endpoint> {
-    Some(Endpoint {
-        replica: replica.id,
-        node: replica.node?,
-        address: replica.address?,
-        slot: replica.slot,
-        earlier_ports: None,
-    })
-}
-
-/// Returns the endpoints on the nodes of the held replicas, in order.
-fn neighbors(state: &State, service: &Service) -> Vec<ReplicaId> {
-    let held = state
-        .replicas_of(service.id)
-        .filter(|replica| replica.held && replica.is_active());
-    let nodes: BTreeSet<NodeId> = held.filter_map(|replica| replica.node).collect();
-    let beside = state
-        .replicas_of(service.id)
-        .filter(|replica| replica.is_endpoint() && replica.node.is_some_and(|node| nodes.contains(&node)));
-    let mut neighbors: Vec<ReplicaId> = beside.map(|replica| replica.id).collect();
-    neighbors.sort_unstable();
-    neighbors
 }
 
 /// Returns whether a node runs the ingress. No other node receives its certificates and keys.

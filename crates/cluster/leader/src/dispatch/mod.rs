@@ -28,6 +28,7 @@ mod referrers;
 mod routes;
 mod sent;
 mod set;
+mod splits;
 mod subscriptions;
 mod targets;
 
@@ -39,9 +40,9 @@ pub use cache::Cache;
 pub use csi::csi_assignment;
 pub use default_certificate::default_tls;
 pub use endpoint_status::EndpointStatus;
+pub(crate) use frontends::is_routed_everywhere;
 pub use ingress::{
-    has_rules as has_ingress_rules, is_unserved as is_ingress_unserved, ready_held, runs_on as runs_ingress,
-    service_rules,
+    has_rules as has_ingress_rules, is_unserved as is_ingress_unserved, runs_on as runs_ingress, service_rules,
 };
 pub use network_policy::build_egress;
 pub use overlaps::Overlaps;
@@ -51,5 +52,6 @@ pub use routes::{attached_listener, listeners, maintenance_of, secret_version};
 pub use sent::HashedAssignment;
 pub use set::AssignmentDelta;
 pub(crate) use set::NodeSet;
+pub use splits::ready_held;
 pub use subscriptions::{Pending, Subscriptions};
 pub use targets::{Target, targets};

@@ -119,6 +119,7 @@ fn hash_service(service: &FrontendAssignment, hasher: &mut DefaultHasher) {
         node_access,
         floating,
         demand,
+        trial_split,
     } = service;
     (id, namespace, name, members, hosts, one_off_of, demand).hash(hasher);
     // Cluster-assigned IDs need no collision-resistant hash.
@@ -151,6 +152,9 @@ fn hash_service(service: &FrontendAssignment, hasher: &mut DefaultHasher) {
     }
     if !node_access.is_default() || !traffic.is_default() || floating.is_some() {
         hash_json(serde_json::to_vec(&(node_access, traffic, floating)), hasher);
+    }
+    if trial_split.is_some() {
+        hash_json(serde_json::to_vec(trial_split), hasher);
     }
 }
 

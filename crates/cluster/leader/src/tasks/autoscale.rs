@@ -42,7 +42,7 @@ pub enum MetricSample {
         /// What it has measured.
         sample: DemandSample,
     },
-    /// What the ingress of one node has seen of a trial.
+    /// What one node has seen of a trial.
     Trial {
         /// The service.
         service: ServiceId,

@@ -13,6 +13,7 @@ use gantry_model::spec::{
     EndpointMode, Mode, NetworkAttachment, PortSpec, ServiceSpec, UpdateConfig, UpdateOrder, UpstreamProtocol,
 };
 use gantry_model::trial::TrialVerdict;
+use gantry_model::version::ClusterVersion;
 use gantry_model::{ByteSize, MilliCpu, ReplicaId, ServiceId, Timestamp};
 use gantry_reconcile::{Acks, View, assess, converged, reconcile};
 use gantry_scheduler::SchedulerCache;
@@ -697,4 +698,22 @@ fn an_update_begins_with_the_replica_that_does_not_listen() {
     site.report_ready(added, Some(StateReason::NotListening));
     site.update(base(2));
     assert_eq!(site.endpoints(), first);
+}
+
+#[test]
+fn cluster_version_15_stores_no_setting_of_a_trial() {
+    let mut cluster = Cluster::new();
+    let mut record = cluster.state.cluster().expect("it has one").clone();
+    record.config.version = ClusterVersion::OLDEST;
+    cluster.commit(&Transaction::new(Timestamp(1), vec![Op::put(Object::from(record))]));
+    let mut web = spec();
+    web.update.batches_mut().skips_trial = true;
+    web.update.batches_mut().set_parallelism(1);
+    cluster.apply(&application(&[("web", web.clone())]));
+    assert_eq!(cluster.service("web").spec.update, spec().update);
+
+    web.update.batches_mut().trial.max_error_permille = Some(10);
+    let refused = admission::apply(&cluster.state, &cluster.env, &application(&[("web", web)]), false);
+    let error = refused.expect_err("a limit would be ignored").to_string();
+    assert!(error.contains("require cluster version 16"), "{error}");
 }

@@ -94,11 +94,12 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
     let mut paced = ServiceSpec::default();
     paced.update.batches_mut().set_parallelism(1);
     paced.update.batches_mut().skips_trial = true;
+    paced.update.batches_mut().trial = record(json!({ "max_error_permille": 20, "max_latency": 300, "test": "smoke" }));
     specs.push(paced);
     let mut spec = ServiceSpec::default();
     let limits = json!({
         "replacement": "recreate", "max_surge": {"count": 1}, "max_unavailable": {"percent": 25}, "partition": 2,
-        "min_ready": 3000, "progress_deadline": 600_000,
+        "min_ready": 3000, "progress_deadline": 600_000, "obeys_trial": true,
     });
     spec.update = record(json!({ "window": limits }));
     spec.demand =
@@ -437,7 +438,10 @@ pub fn objects() -> Vec<Object> {
         { "name": "box", "network": "static", "address": "10.128.0.250", "static_address": "172.28.0.10" },
     ]));
     facts.refused_addresses = record(json!({ "172.28.0.11": "already used" }));
-    let trial = json!({ "attempt": 1, "share_ppm": 0, "verdict": "not_judged", "summary": "it got too few requests" });
+    let trial = json!({
+        "attempt": 1, "share_ppm": 0, "is_in_place": true, "has_clients": true, "awaits_test": true, "test_run": "smoke-trial-000001",
+        "verdict": "not_judged", "summary": "it got too little traffic",
+    });
     let mut objects = vec![
         Object::from(cluster()),
         Object::from(record::<Node>(json!({

@@ -106,7 +106,15 @@ fn message(state: &State, service: &Service, replicas: &[&Replica], wanted: u32,
     if let Some(stage) = strategy::awaiting_promotion(service) {
         return stage;
     }
-    let trial = running.and_then(|rollout| Some(rollout.trial.as_ref()?.describe(rollout.to)));
+    let trial = running.and_then(|rollout| {
+        Some(
+            rollout
+                .trial
+                .as_ref()
+                .filter(|trial| trial.is_notable())?
+                .describe(rollout.to),
+        )
+    });
     if let Some(cron) = &service.spec.cron {
         return describe_schedule(cron);
     }

@@ -268,7 +268,8 @@ pub(crate) fn unproven_until(service: &Service, tally: &Tally<'_>) -> Option<Tim
 pub(crate) fn rollout_monitored_until(service: &Service, tally: &Tally<'_>) -> Option<Timestamp> {
     let rollout = service.rollout.as_deref()?;
     let config = engine_of(&service.spec, rollout.kind).batches()?;
-    let is_last = rollout.stage >= config.strategy.stages() && tally.is_settled(service);
+    let is_last =
+        rollout.stage >= config.strategy.stages() && tally.is_settled(service) && rollout.awaited_trial().is_none();
     Some(rollout.batch_done_at.filter(|_| is_last)?.after(config.monitor))
 }
 

@@ -10,6 +10,7 @@ use gantry_model::object::{
 };
 use gantry_model::phase::{Desired, Health, OomCause, Phase};
 use gantry_model::spec::{CronSpec, DeviceGrant, WHOLE_DEVICE, format_devices};
+use gantry_model::trial::Trial;
 use gantry_model::volume_move::MovePhase;
 use gantry_model::{DurationMs, Hint, NodeId, Remedy, ReplicaId, ServiceId, Timestamp, hint, plural};
 use gantry_scheduler::explain_removed_directory;
@@ -159,7 +160,11 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
             // Before its first replica, a service has no revision to leave.
             RolloutState::Running if rollout.from == 0 => {}
             RolloutState::Running => explain_running_rollout(state, service, rollout, &mut diagnosis),
-            RolloutState::Completed | RolloutState::Superseded => {}
+            RolloutState::Completed => {
+                let trial = rollout.failed_trial().or(rollout.running_trial());
+                diagnosis.reasons.extend(trial.map(|trial| trial.describe(rollout.to)));
+            }
+            RolloutState::Superseded => {}
         }
     }
     diagnosis.reasons.extend(exhausted_budget(state, service));
@@ -328,6 +333,34 @@ fn halting_pod(state: &State, service: &Service, rollout: &Rollout) -> Option<St
     )
 }
 
+/// Suggests how to go on after a bad verdict.
+fn failed_trial_hint(state: &State, service: &Service, rollout: &Rollout, trial: &Trial) -> Hint {
+    let test = rollout
+        .failed_test()
+        .and_then(|run| state.service_named(&service.namespace, run));
+    let logs = remedies::service_logs(test.unwrap_or(service));
+    let abort = Remedy::AbortRollout(remedies::target(service));
+    let resume = Remedy::ResumeRollout(remedies::target(service));
+    let promote = Remedy::PromoteRollout(remedies::target(service));
+    match trial.is_in_place {
+        true => hint!(
+            "the new revision keeps its traffic: see {}, then apply a corrected manifest, or roll back with {} if the old revision can \
+             use the data as it is now; repeat the trial with {}, or override it with {}",
+            logs,
+            abort,
+            resume,
+            promote
+        ),
+        false => hint!(
+            "see {}, then apply a corrected manifest, or roll back with {}; repeat the trial with {}, or override it with {}",
+            logs,
+            abort,
+            resume,
+            promote
+        ),
+    }
+}
+
 /// Suggests how to go on with a paused rollout. A rollback would not undo a migration.
 fn paused_hint(state: &State, service: &Service, rollout: &Rollout) -> Hint {
     let abort = Remedy::AbortRollout(remedies::target(service));
@@ -336,13 +369,7 @@ fn paused_hint(state: &State, service: &Service, rollout: &Rollout) -> Hint {
         (true, true) => hint!("continue with {}", resume),
         (true, false) => hint!("continue with {}, or roll back with {}", resume, abort),
         (false, true) => hint!("see {}, fix the cause and apply again", remedies::service_logs(service)),
-        (false, false) if rollout.failed_trial().is_some() => hint!(
-            "see {}, then apply a corrected manifest, or roll back with {}; repeat the trial with {}, or override it with {}",
-            remedies::service_logs(service),
-            abort,
-            resume,
-            Remedy::PromoteRollout(remedies::target(service))
-        ),
+        (false, false) if let Some(trial) = rollout.failed_trial() => failed_trial_hint(state, service, rollout, trial),
         (false, false) => hint!(
             "inspect the failed replicas, then apply a corrected manifest, or roll back with {}, \
              or ignore the failure with {}",

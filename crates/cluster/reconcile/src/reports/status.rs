@@ -7,7 +7,7 @@ use gantry_model::object::{
     ConditionKind, ConditionReason, Rollout, RolloutKind, RolloutState, Service, ServiceCondition, ServiceStatus,
 };
 use gantry_model::spec::{Mode, Replacement};
-use gantry_model::trial::TrialVerdict;
+use gantry_model::trial::{Trial, TrialVerdict};
 use gantry_model::{DurationMs, Text, Timestamp};
 use gantry_state::State;
 
@@ -193,8 +193,10 @@ impl Assessor<'_> {
                 RolloutKind::Rollback => "rolling back to",
             };
             text.push_str(&format!(", {word} revision {}", rollout.to));
-            let trial = rollout.trial.as_ref();
-            if let Some(trial) = trial.filter(|trial| matches!(trial.verdict, None | Some(TrialVerdict::NotJudged))) {
+            let trial = rollout.trial.as_ref().filter(|trial| trial.is_notable());
+            let is_good =
+                |trial: &&Trial| matches!(trial.verdict, Some(TrialVerdict::Passed | TrialVerdict::Overridden));
+            if let Some(trial) = trial.filter(|trial| !is_good(trial)) {
                 text.push_str(&format!("; {}", trial.describe(rollout.to)));
             }
         }

@@ -71,7 +71,11 @@ pub(crate) fn prepared_node(state: &State, replicas: &[&Replica], revision: u32)
 /// Returns the node of the old replica that a replica on trial is compared with. On another node, a slower machine would count against
 /// the new revision. `replicas` are those of the slot.
 pub(crate) fn node_for_trial(service: &Service, replica: &Replica, replicas: &[&Replica]) -> Option<NodeId> {
-    service.rollout.as_deref()?.running_trial().filter(|_| replica.held)?;
+    service
+        .rollout
+        .as_deref()?
+        .running_trial()
+        .filter(|trial| replica.held && !trial.is_in_place)?;
     replicas.iter().find(|old| old.is_endpoint())?.node
 }
 

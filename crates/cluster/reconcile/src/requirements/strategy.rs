@@ -12,7 +12,7 @@ pub(crate) fn engine_of(spec: &ServiceSpec, kind: RolloutKind) -> &RolloutEngine
     }
 }
 
-/// Returns the monitor period, which is unlimited until the trial and the last stage have passed.
+/// Returns the monitor period, which is unlimited until a trial beside the old revision and the last stage have passed.
 pub(crate) fn monitor(rollout: &Rollout, config: &UpdateConfig) -> DurationMs {
     if rollout.is_on_trial() || rollout.stage < config.strategy.stages() {
         DurationMs(u64::MAX)
@@ -50,8 +50,8 @@ pub(crate) fn describe(rollout: &Rollout, config: &UpdateConfig, hold: Option<Du
     let what = match &config.strategy {
         RolloutStrategy::Canary { steps } => {
             let percent = steps.get(rollout.stage as usize).map_or(100, |step| step.percent);
-            match rollout.trial {
-                Some(_) => format!("revision {} gets {percent} % of the ingress's requests", rollout.to),
+            match rollout.trial_beside() {
+                Some(_) => format!("revision {} gets {percent} % of the requests", rollout.to),
                 None => format!("{percent} % of the replicas run revision {}", rollout.to),
             }
         }
@@ -84,14 +84,14 @@ pub(crate) fn holds(service: &Service, slot: Slot, revision: u32) -> bool {
     keeps_stable(service, slot, revision) || (is_side_by_side(service, revision) && stage == Some(0))
 }
 
-/// Whether the slot keeps its old replica beside one of `revision`, to which only the ingress sends requests. All slots do during a trial.
+/// Whether the slot keeps its old replica beside one of `revision`, which gets only its share of the traffic. All slots do during a trial.
 /// Afterwards the first one does for a canary, whose share needs an old replica, however far the service is scaled in.
 pub(crate) fn keeps_stable(service: &Service, slot: Slot, revision: u32) -> bool {
     service.rollout.as_deref().is_some_and(|rollout| {
         let is_needed_by_canary = || {
             service.spec.position_of(slot) == Some(0) && canary_percent(service).is_some_and(|percent| percent < 100)
         };
-        rollout.trial.is_some()
+        rollout.trial_beside().is_some()
             && rollout.is_open()
             && rollout.to == revision
             && (rollout.is_on_trial() || is_needed_by_canary())

@@ -7,5 +7,6 @@ pub(crate) mod failures;
 pub(crate) mod rollback;
 pub(crate) mod rollout;
 pub(crate) mod surplus;
+pub(crate) mod test_job;
 pub(crate) mod trial;
 pub(crate) mod window;

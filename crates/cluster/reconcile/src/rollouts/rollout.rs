@@ -6,7 +6,7 @@
 //! starting affects only one batch. The rollout completes when no slot is waiting and the last batch's monitor period
 //! has passed without too many failures.
 //!
-//! Canary and blue-green rollouts proceed in stages (see `stage`). A `trial` may precede the first batch.
+//! Canary and blue-green rollouts proceed in stages (see `stage`). A `trial` precedes the first batch, or follows it.
 //!
 //! **Invariant:** at most one batch of previously serving slots is in flight.
 //! **Invariant:** a rollout terminates: a replica that does not settle within its deadline counts as failed (see
@@ -315,7 +315,7 @@ fn trial_batch(
     config: &UpdateConfig,
     slots: &[(Slot, SlotProgress)],
 ) -> (Vec<Slot>, TrialStage) {
-    let Some(running) = rollout.running_trial() else {
+    let Some(running) = rollout.running_trial().filter(|trial| !trial.is_in_place) else {
         let has_begun = has_begun(builder, rollout);
         return (
             Vec::new(),
@@ -343,8 +343,8 @@ fn trial_batch(
 }
 
 /// Whether the first slot is replaced last, because a canary needs its old replica; see [`strategy::keeps_stable`].
-const fn keeps_first_slot(rollout: &Rollout, config: &UpdateConfig) -> bool {
-    rollout.trial.is_some() && !config.strategy.is_rolling()
+fn keeps_first_slot(rollout: &Rollout, config: &UpdateConfig) -> bool {
+    rollout.trial_beside().is_some() && !config.strategy.is_rolling()
 }
 
 /// Whether slots that are added now get the old revision, which serves, because the first batch has yet to prove the new one. Slots that
@@ -403,6 +403,9 @@ fn schedule(
     let ahead = rollout.batch_done_at.is_some_and(|at| at > now);
     if ahead || (rollout.batch_done_at.is_none() && has_begun(builder, rollout)) {
         rollout.batch_done_at = Some(now);
+    }
+    if trial::holds_back(builder, rollout) {
+        return Vec::new();
     }
     let is_unchecked =
         !stateful::is_ordered(builder.service) && unhealthy::never_passed(builder.view.state, builder.service.id);
@@ -510,7 +513,9 @@ fn is_in_progress(
             stateful::may_fill(builder, *slot, &all)
         }
         // It has passed the trial, and is about to take over.
-        SlotProgress::Held => rollout.trial.is_some() && !strategy::keeps_stable(builder.service, *slot, rollout.to),
+        SlotProgress::Held => {
+            rollout.trial_beside().is_some() && !strategy::keeps_stable(builder.service, *slot, rollout.to)
+        }
         SlotProgress::Waiting { .. } | SlotProgress::Settled => false,
     }
 }
@@ -589,6 +594,7 @@ fn exclusive_obstacle(builder: &PlanBuilder<'_>, slot: Slot) -> Option<String> {
 }
 
 pub(crate) fn complete(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout) {
+    trial::close(builder, rollout);
     rollout.state = RolloutState::Completed;
     rollout.retained.clear();
     rollout.ended_at = Some(builder.view.now);
@@ -691,6 +697,9 @@ fn handle_failure(builder: &mut PlanBuilder<'_>, mut rollout: Rollout, config: &
     let is_kept = followed.is_some_and(|status| status.kept_revision == Some(rollout.to));
     match former.map(|former| rollback_to(state, builder.service, former, now)) {
         Some(_) if is_kept => message.push_str("; not rolled back, because the new image may have migrated data"),
+        Some(_) if trial::forbids_rollback(builder, &rollout) => {
+            message.push_str("; not rolled back, because the new revision may have changed its data");
+        }
         Some(Ok(back)) => return roll_back(builder, back, message),
         Some(Err(error)) => message = format!("{message}; cannot roll back to revision {from}: {}", error.reason),
         None => {}

@@ -1,6 +1,6 @@
 //! Rollouts with [`RolloutLimits`]: the next slot is replaced whenever one has an available new replica.
 //!
-//! Nothing counts as a failure. A revision that never becomes available occupies the window, and the other slots keep serving.
+//! Nothing counts as a failure, unless the rollout obeys its trial. A revision that never becomes available occupies the window, and the other slots keep serving.
 //!
 //! **Invariant:** if a surge is allowed, the last available replica stops before its successor is available only if that cannot run beside it.
 
@@ -16,7 +16,7 @@ use crate::plan::Goal;
 use crate::quotas::resource_quotas::Refusal;
 use crate::requirements::desired::was_scaled_in;
 use crate::requirements::{budget, strategy};
-use crate::rollouts::rollout;
+use crate::rollouts::{rollout, trial};
 use crate::slots::progress::is_old_and_alive;
 use crate::slots::{overlap, preparation, stateful};
 use crate::storage::volumes;
@@ -58,6 +58,15 @@ pub(crate) fn goals(builder: &mut PlanBuilder<'_>, slots: &[Slot]) -> Option<Vec
             slots.iter().map(|slot| (*slot, rollout::keep(builder, *slot, stored))),
         ));
     }
+    let changed = trial::update_window(builder, stored, &limits);
+    if let Some(changed) = &changed {
+        builder.edit_service().rollout = Some(Box::new(changed.clone()));
+        if !changed.is_running() {
+            return Some(Vec::new());
+        }
+    }
+    let stored = changed.as_ref().unwrap_or(stored);
+    let awaits_verdict = trial::holds_back(builder, stored);
     let mut states: Vec<SlotState> = slots.iter().map(|slot| state_of(builder, *slot, stored)).collect();
     let may_recreate = limits.replacement == Replacement::Recreate && limits.partition == 0 && builder.gate.is_none();
     if may_recreate && !builder.unprepared.is_empty() {
@@ -66,7 +75,7 @@ pub(crate) fn goals(builder: &mut PlanBuilder<'_>, slots: &[Slot]) -> Option<Vec
     if may_recreate && stop_old(builder, stored.to) {
         return Some(Vec::new());
     }
-    if states.iter().all(|slot_state| slot_state.stage == Stage::Updated) {
+    if !awaits_verdict && states.iter().all(|slot_state| slot_state.stage == Stage::Updated) {
         let mut completed = stored.clone();
         rollout::complete(builder, &mut completed);
         builder.edit_service().rollout = Some(Box::new(completed));
@@ -86,6 +95,7 @@ pub(crate) fn goals(builder: &mut PlanBuilder<'_>, slots: &[Slot]) -> Option<Vec
         proportional_share(builder, &states, &limits).filter(|_| is_rolling && order == UpdateOrder::StartFirst);
     if is_rolling {
         match stops_first {
+            _ if awaits_verdict => {}
             true => start_stopping_first(builder, &mut states, &limits),
             false => start_surging(builder, &mut states, &limits),
         }

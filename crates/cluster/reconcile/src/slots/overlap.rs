@@ -42,7 +42,7 @@ pub(crate) fn may_surge(builder: &PlanBuilder<'_>) -> bool {
 }
 
 /// Whether the service takes requests, and can overlap.
-fn should_overlap(builder: &PlanBuilder<'_>) -> bool {
+pub(crate) fn should_overlap(builder: &PlanBuilder<'_>) -> bool {
     let mut specs = builder
         .replicas()
         .map(|replica| builder.spec_without_changes(replica))

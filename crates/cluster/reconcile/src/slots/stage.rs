@@ -5,7 +5,7 @@
 //! a blue-green rollout runs a new replica alongside every old one. The new replicas are *held*: they do not become
 //! endpoints until all are ready and the stage is over.
 //!
-//! A trial holds its replicas too, and the ingress alone sends them requests (see `rollouts::trial`).
+//! A trial holds its replicas too, and nodes send them only their share of the traffic (see `rollouts::trial`).
 //!
 //! **Invariant:** a replica is held only while its rollout is in the stage that holds it.
 

@@ -13,6 +13,7 @@ use crate::world::users::replicated;
 fn deployment() -> ServiceSpec {
     let mut spec = replicated(1);
     spec.update = RolloutEngine::Window(RolloutLimits {
+        obeys_trial: false,
         replacement: Replacement::Rolling,
         max_surge: Amount::Count(1),
         max_unavailable: Amount::Count(0),

@@ -1,19 +1,21 @@
 //! Trials and growing batches. The tests play the judge.
 
 use gantry_model::object::{
-    Availability, ClusterConfig, ClusterRecord, Replica, RolloutKind, RolloutState, RootCertificate,
+    Availability, ClusterConfig, ClusterRecord, Replica, RolloutKind, RolloutState, RootCertificate, ServiceNetwork,
 };
 use gantry_model::phase::{Observed, Phase};
-use gantry_model::spec::{CanaryStep, FailureAction, IngressRule, RolloutStrategy, ServiceSpec, UpdateConfig};
+use gantry_model::spec::{
+    CanaryStep, EndpointMode, FailureAction, IngressRule, Mode, RolloutStrategy, ServiceSpec, UpdateConfig,
+};
 use gantry_model::trial::{Trial, TrialVerdict};
 use gantry_model::version::ClusterVersion;
-use gantry_model::{DurationMs, MilliCpu, ServiceId};
+use gantry_model::{DurationMs, MilliCpu, Name, ServiceId};
 use gantry_reconcile::{Target, converged, explain};
 use gantry_state::{Object, Op};
 
 use crate::simulation::{assert_converged, chaotic, heal, inject_event, seeds, settle};
 use crate::world::World;
-use crate::world::users::replicated;
+use crate::world::users::{plain, replicated};
 
 fn set_version(world: &mut World, version: ClusterVersion) {
     world.write(vec![Op::put(Object::from(ClusterRecord {
@@ -128,7 +130,7 @@ fn a_trial_runs_beside_all_old_replicas_and_becomes_the_first_batch() {
     }
     let message = converged(&world.state, id).message;
     assert!(
-        message.ends_with("revision 2 is on trial with 4 % of the requests"),
+        message.ends_with("revision 2 is on trial with 4 % of the traffic"),
         "{message}"
     );
     edit_trial(&mut world, id, |trial| trial.conclude(TrialVerdict::Passed, ""));
@@ -297,7 +299,7 @@ fn batches_grow_unless_the_manifest_or_the_cluster_version_fixes_them() {
 }
 
 #[test]
-fn revisions_that_must_not_serve_together_have_no_trial() {
+fn revisions_that_must_not_serve_together_have_a_trial_in_place_that_waits_for_no_clients() {
     let mut with_data = site(2, |_| {});
     with_data.placement.image_volumes = true;
     let blue_green = RolloutStrategy::BlueGreen {
@@ -310,8 +312,153 @@ fn revisions_that_must_not_serve_together_have_no_trial() {
     ] {
         let (mut world, id) = updating_at(ClusterVersion::LATEST, spec);
         batches(&mut world, id);
-        assert_eq!(world.rollout(id).trial, None);
+        let trial = world.rollout(id).trial.expect("it has a trial");
+        assert_eq!(
+            (trial.is_in_place, trial.verdict),
+            (true, Some(TrialVerdict::NotJudged))
+        );
     }
+}
+
+#[test]
+fn a_service_without_an_ingress_rule_runs_beside_the_old_revision_if_it_takes_connections() {
+    let mut spec = site(2, |_| {});
+    spec.ingress.clear();
+    spec.expose = vec!["80".to_string()].into();
+    spec.networks
+        .or_insert("default".parse().expect("a name"), Default::default());
+    let (world, id) = on_trial(spec.clone());
+    assert_eq!((held(&world, id).len(), serving(&world, id)), (1, vec![1, 1]));
+
+    spec.endpoint_mode = EndpointMode::Dnsrr;
+    let (mut world, id) = updating_at(ClusterVersion::LATEST, spec);
+    batches(&mut world, id);
+    assert_eq!(world.rollout(id).trial_beside(), None);
+}
+
+/// Returns a rollout with a trial in place whose service has clients, once it has done all that it may without a verdict.
+fn in_place(spec: ServiceSpec) -> (World, ServiceId) {
+    let (mut world, id) = updating_at(ClusterVersion::LATEST, spec);
+    world.rounds(1);
+    edit_trial(&mut world, id, |trial| trial.has_clients = true);
+    world.rounds(80);
+    (world, id)
+}
+
+fn with_data(replicas: u32, edit: impl FnOnce(&mut UpdateConfig)) -> ServiceSpec {
+    let mut spec = site(replicas, edit);
+    spec.placement.image_volumes = true;
+    spec
+}
+
+#[test]
+fn a_trial_in_place_holds_back_the_second_batch_and_the_end() {
+    for (replicas, waiting) in [(1, vec![2]), (3, vec![1, 1, 2])] {
+        let (mut world, id) = in_place(with_data(replicas, |_| {}));
+        assert_eq!(serving(&world, id), waiting);
+        assert!(!converged(&world.state, id).done);
+        judge(&mut world, id, TrialVerdict::Passed);
+        assert_eq!(serving(&world, id), vec![2; replicas as usize]);
+        assert_eq!(world.rollout(id).state, RolloutState::Completed);
+    }
+}
+
+#[test]
+fn a_bad_verdict_in_place_rolls_back_only_a_service_without_data() {
+    let roll_back: fn(&mut UpdateConfig) = |config| {
+        config.failure_action = FailureAction::Rollback;
+        config.allow_downtime = true;
+    };
+    let (mut world, id) = in_place(with_data(3, roll_back));
+    judge(&mut world, id, TrialVerdict::Failed);
+    let rollout = world.rollout(id);
+    assert_eq!(
+        (rollout.state, serving(&world, id)),
+        (RolloutState::Paused, vec![1, 1, 2])
+    );
+    assert!(rollout.message.contains("not rolled back"), "{}", rollout.message);
+
+    let (mut world, id) = in_place(site(3, roll_back));
+    judge(&mut world, id, TrialVerdict::Failed);
+    assert_eq!(serving(&world, id), [1, 1, 1]);
+}
+
+/// Returns a rollout whose trial has started the job `smoke`, and that run.
+fn being_tested() -> (World, ServiceId, ServiceId) {
+    let mut spec = site(2, |config| config.trial.test = "smoke".parse().ok());
+    spec.networks
+        .or_insert("default".parse().expect("a name"), Default::default());
+    let (mut world, id) = updating_at(ClusterVersion::LATEST, spec);
+    world.edit_service(id, |service| {
+        let network = ServiceNetwork {
+            names: vec!["web".to_string()],
+            ..ServiceNetwork::default()
+        };
+        service.networks = [("shop_default".to_string(), network)].into_iter().collect();
+    });
+    let job = plain(Mode::ReplicatedJob {
+        completions: 0,
+        parallelism: 1,
+    });
+    world.apply_spec("smoke", job);
+    let test_run = |world: &World| world.rollout(id).trial?.test_run;
+    for _ in 0..20 {
+        world.rounds(1);
+        if let Some(name) = test_run(&world) {
+            let namespace = &world.state.service(id).expect("it exists").namespace;
+            let run = world
+                .state
+                .service_named(namespace, &name)
+                .expect("the run is stored with its name")
+                .id;
+            return (world, id, run);
+        }
+    }
+    panic!("no test has started: {:#?}", world.describe());
+}
+
+#[test]
+fn a_test_runs_once_and_must_succeed() {
+    let (mut world, id, run) = being_tested();
+    assert_eq!((held(&world, id).len(), serving(&world, id)), (1, vec![1, 1]));
+    let spec = &world.state.service(run).expect("it exists").spec;
+    assert_eq!(
+        (spec.validate().ok(), spec.one_off_of().map(Name::as_str)),
+        (Some(()), Some("smoke"))
+    );
+    let address = held(&world, id)[0].address.expect("it is placed").to_string();
+    assert_eq!(spec.template.first().spec.extra_hosts, [("web".to_string(), address)]);
+    world.fail_over();
+    world.rounds(80);
+    let trial = world.rollout(id).trial.expect("it has a trial");
+    assert_eq!((trial.awaits_test, trial.verdict), (false, None));
+    assert!(!world.state.services().any(|service| service.spec.is_one_off()));
+
+    let (mut world, id, run) = being_tested();
+    world.delete_service(run);
+    world.rounds(20);
+    assert!(
+        world.rollout(id).message.ends_with("was deleted"),
+        "{:?}",
+        world.rollout(id)
+    );
+    assert_eq!((held(&world, id).len(), serving(&world, id)), (0, vec![1, 1]));
+}
+
+#[test]
+fn a_test_that_is_not_deployed_fails_the_trial() {
+    let (mut world, id) = updating_at(
+        ClusterVersion::LATEST,
+        site(1, |config| config.trial.test = "smoke".parse().ok()),
+    );
+    world.rounds(20);
+    assert!(
+        world
+            .rollout(id)
+            .message
+            .contains("its test smoke is not a deployed job")
+    );
+    assert_eq!(serving(&world, id), [1]);
 }
 
 #[test]

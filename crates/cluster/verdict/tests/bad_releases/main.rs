@@ -1,10 +1,12 @@
 //! Holds the judge to its targets, over 1,000 seeded runs of each kind of release. `tests/bench/bad-releases` shows the figures.
 
+mod other_trials;
 mod world;
 
 use gantry_model::DurationMs;
-use gantry_model::trial::{Evidence, Outcomes, TrialStep, TrialVerdict};
-use gantry_verdict::{Judge, Situation};
+use gantry_model::spec::TrialConfig;
+use gantry_model::trial::{Evidence, Outcomes, TrafficCount, Trial, TrialStep, TrialVerdict};
+use gantry_verdict::{Judge, RecentTraffic, Situation};
 use world::{Reply, Request, Rng, Run, Scenario};
 
 const RUNS: u64 = 1_000;
@@ -241,6 +243,14 @@ fn sparse_traffic_lets_only_a_faultless_revision_go_on() {
 }
 
 #[test]
+fn sparse_traffic_does_not_excuse_a_much_slower_revision() {
+    let run = one_run(5.0, |request, _| {
+        Reply::Success(if request.is_new { 2.0 } else { 0.02 })
+    });
+    assert!(run.summary.starts_with("it stays slower"), "{}", run.summary);
+}
+
+#[test]
 fn a_lasting_outage_of_both_revisions_ends_at_the_deadline() {
     let run = one_run(50.0, |_, _| Reply::Failure);
     assert!(run.verdict == TrialVerdict::Failed && run.seconds >= 600.0);
@@ -251,28 +261,78 @@ fn a_lasting_outage_of_both_revisions_ends_at_the_deadline() {
     );
 }
 
+/// Returns how many of 100 runs with the limits of a manifest end with the verdict.
+fn count_with(config: &TrialConfig, reply: Replica, verdict: TrialVerdict) -> usize {
+    let scenario = Scenario {
+        replicas: 1,
+        requests_per_second: 50.0,
+        reply,
+    };
+    let runs = (0..100).map(|seed| scenario.run_with(seed, config.clone()));
+    runs.filter(|run| run.verdict == verdict).count()
+}
+
+#[test]
+fn a_limit_of_the_error_rate_replaces_the_comparison() {
+    let limit = |permille| TrialConfig {
+        max_error_permille: Some(permille),
+        ..TrialConfig::default()
+    };
+    let fails_3_percent: Replica = |request, rng| new_fails(0.03, request, rng);
+    let both_fail_10_percent: Replica = |_, rng| failing(0.1, rng);
+    assert!(count_with(&limit(100), fails_3_percent, TrialVerdict::Passed) >= 98);
+    assert!(count_with(&limit(100), fails_all, TrialVerdict::Failed) >= 98);
+    assert!(count_with(&limit(20), both_fail_10_percent, TrialVerdict::Failed) >= 98);
+}
+
+#[test]
+fn a_limit_of_the_latency_replaces_the_comparison() {
+    let limit = |latency_ms| TrialConfig {
+        max_latency: Some(DurationMs(latency_ms)),
+        ..TrialConfig::default()
+    };
+    // The 95th percentile of the usual latencies is 104 ms.
+    let slow: Replica = |request, rng| slowed(if request.is_new { 3.0 } else { 1.0 }, rng);
+    assert!(count_with(&limit(1_000), slow, TrialVerdict::Passed) >= 98);
+    assert!(count_with(&limit(40), good, TrialVerdict::Failed) >= 98);
+}
+
 #[test]
 fn absurd_evidence_keeps_the_share_within_the_capacity() {
     let outcomes = |count| Outcomes {
         started: count,
         succeeded: count,
         failed: count,
+        refused: count,
         overdue: count,
         latencies: vec![count; 1000],
     };
+    let all = TrafficCount {
+        total: u32::MAX,
+        failed: u32::MAX,
+    };
     let situation = Situation {
         capacity: 0.1,
-        recent_requests: Some(u64::MAX),
-        deadline: DurationMs::ZERO,
+        recent: Some(RecentTraffic {
+            requests: all,
+            connections: all,
+        }),
+        ..Situation::default()
     };
-    let mut judge = Judge::new(u32::MAX);
+    let stored = Trial {
+        attempt: u32::MAX,
+        ..Trial::default()
+    };
+    let mut judge = Judge::new(&stored, &TrialConfig::default());
     for second in 0..5_000 {
         let evidence = Evidence {
             step: TrialStep {
                 revision: 2,
                 attempt: u32::MAX,
                 share_ppm: u32::MAX,
+                ..TrialStep::default()
             },
+            is_of_connections: second % 2 == 0,
             old: outcomes(u32::MAX),
             new: outcomes(0),
             failing_paths: vec![format!("/{second}").repeat(100); 10],

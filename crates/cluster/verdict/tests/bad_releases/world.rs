@@ -5,8 +5,11 @@ use std::collections::{BinaryHeap, VecDeque};
 
 use gantry_model::DurationMs;
 use gantry_model::id_map::mix;
-use gantry_model::trial::{Evidence, OVERDUE_AFTER, Outcomes, RECENT_PERIOD, SHARE_ALL, TrialStep, TrialVerdict};
-use gantry_verdict::{Judge, Situation};
+use gantry_model::spec::TrialConfig;
+use gantry_model::trial::{
+    Evidence, OVERDUE_AFTER, Outcomes, RECENT_PERIOD, SHARE_ALL, TrafficCount, Trial, TrialStep, TrialVerdict,
+};
+use gantry_verdict::{Judge, RecentTraffic, Situation};
 
 const NODES: usize = 3;
 const TICK_MS: u64 = 50;
@@ -23,6 +26,10 @@ const LATENCY_MS: f64 = 20.0;
 pub struct Rng(u64);
 
 impl Rng {
+    pub const fn new(seed: u64) -> Self {
+        Self(seed)
+    }
+
     /// Returns a number above 0 and below 1.
     pub fn uniform(&mut self) -> f64 {
         self.0 = mix(self.0);
@@ -124,11 +131,15 @@ struct World {
 
 impl Scenario {
     pub fn run(self, seed: u64) -> Run {
+        self.run_with(seed, TrialConfig::default())
+    }
+
+    pub fn run_with(self, seed: u64, config: TrialConfig) -> Run {
         let mut world = World {
             scenario: self,
             seed: mix(!seed),
             rng: Rng(seed),
-            judge: Judge::new(0),
+            judge: Judge::new(&Trial::default(), &config),
             step: TrialStep::default(),
             sent: VecDeque::new(),
             first_share_at_ms: None,
@@ -232,9 +243,9 @@ impl World {
 
     fn outcomes_of(&mut self, event: &Event) -> &mut Outcomes {
         let step = TrialStep {
-            revision: 0,
             attempt: event.attempt,
             share_ppm: event.share_ppm,
+            ..TrialStep::default()
         };
         let unreported = &mut self.unreported[event.ingress];
         let evidence = match unreported.iter().position(|evidence| evidence.step == step) {
@@ -255,8 +266,16 @@ impl World {
         let recent = self.scenario.requests_per_second * RECENT_PERIOD.to_std().as_secs_f64();
         let situation = Situation {
             capacity: self.ready_replicas(now_ms) as f64 / self.scenario.replicas as f64,
-            recent_requests: Some(recent as u64),
+            recent: Some(RecentTraffic {
+                requests: TrafficCount {
+                    total: recent as u32,
+                    failed: 0,
+                },
+                ..RecentTraffic::default()
+            }),
+            has_ingress: true,
             deadline: DEADLINE,
+            ..Situation::default()
         };
         let trial = self.judge.decide(&situation, DurationMs(now_ms));
         let effective_ms = now_ms + ROUTING_DELAY_MS;
@@ -274,9 +293,9 @@ impl World {
             self.first_share_at_ms.get_or_insert(now_ms);
         }
         let step = TrialStep {
-            revision: 0,
             attempt: trial.attempt,
             share_ppm: trial.share_ppm,
+            ..TrialStep::default()
         };
         self.sent.push_back((effective_ms, step));
         None

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::Endpoint;
 use crate::resource::{Attachment, Listener};
 use crate::spec::{IngressRule, Maintenance, PortMapping, RuleSource, SecretRef};
-use crate::trial::TrialStep;
+use crate::trial::{SHARE_ALL, TrialStep};
 use crate::{Name, ReplicaId, ServiceId, Timestamp};
 
 /// A stored route as seen by a node's ingress.
@@ -89,7 +89,7 @@ pub struct FrontendIngress {
     /// The service's creation time, for the precedence of its rules.
     #[serde(default)]
     pub created_at: Timestamp,
-    /// The traffic split during a canary rollout or a trial.
+    /// The traffic split of a canary rollout that has no trial.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub split: Option<TrafficSplit>,
     /// Responses to ACME HTTP-01 challenges, by token (RFC 8555, 8.3).
@@ -116,17 +116,34 @@ pub struct PreviousRoute {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TrafficSplit {
-    /// The percentage (0 to 100), independent of the number of replicas.
+    /// The percentage of a canary (1 to 100), or 0 if there is none. It is independent of the number of replicas.
     pub percent: u32,
     /// The endpoints and held replicas that run the new revision, in order.
     pub replicas: Vec<ReplicaId>,
-    /// Replicas that are no endpoints, and get requests only from the ingress. Since cluster version 16.
+    /// Replicas that are no endpoints, and get only their share of the traffic. Since cluster version 16.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub held: Vec<Endpoint>,
-    /// The current step of a trial, whose share replaces `percent`. Since cluster version 16.
+    /// The current step of a trial. Its share replaces `percent`, unless it is in place. Since cluster version 16.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<TrialStep>,
     /// The old replicas on the nodes of those on trial, in order. Since cluster version 16.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub neighbors: Vec<ReplicaId>,
+}
+
+impl TrafficSplit {
+    /// Returns the step of a trial that decides the share.
+    #[must_use]
+    pub fn deciding_trial(&self) -> Option<TrialStep> {
+        self.trial.filter(|step| !step.is_in_place)
+    }
+
+    /// Returns the share of the new revision, in parts per million.
+    #[must_use]
+    pub fn share_ppm(&self) -> u32 {
+        let of_canary = self.percent.saturating_mul(SHARE_ALL / 100);
+        self.deciding_trial()
+            .map_or(of_canary, |step| step.share_ppm)
+            .min(SHARE_ALL)
+    }
 }

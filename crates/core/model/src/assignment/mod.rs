@@ -391,6 +391,9 @@ pub struct FrontendAssignment {
     /// Set if it leads to a service that sleeps, scales on demand or limits its concurrent requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub demand: Option<Box<crate::demand::DemandPolicy>>,
+    /// The split of a rollout with a trial, which concerns connections too. It replaces that of `ingress`. Since cluster version 16.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trial_split: Option<Box<TrafficSplit>>,
 }
 
 /// The exceptions to the isolation between a frontend's replicas and the nodes. The default makes none.
@@ -532,10 +535,12 @@ impl<T: Clone + Ord> ListDelta<T> {
 }
 
 impl FrontendAssignment {
-    /// Returns how the ingress divides the requests between two revisions, if it does.
+    /// Returns how the traffic is divided between two revisions, if it is divided or compared.
     #[must_use]
     pub fn split(&self) -> Option<&TrafficSplit> {
-        self.ingress.as_ref()?.split.as_ref()
+        self.trial_split
+            .as_deref()
+            .or_else(|| self.ingress.as_ref()?.split.as_ref())
     }
 
     /// Returns the delta from `self` to `after`, or `None` if more than the replicas changed or a delta would not be
@@ -591,6 +596,7 @@ impl FrontendAssignment {
             node_access,
             floating,
             demand,
+            trial_split,
         } = other;
         (&self.id, &self.namespace, &self.name) == (id, namespace, name)
             && (&self.endpoint_mode, &self.balance, &self.networks) == (endpoint_mode, balance, networks)
@@ -598,7 +604,7 @@ impl FrontendAssignment {
             && (&self.vip_ports, &self.has_selector, &self.one_off_of) == (vip_ports, has_selector, one_off_of)
             && (&self.target_overrides, &self.external_name) == (target_overrides, external_name)
             && (&self.policies, &self.node_access, &self.floating) == (policies, node_access, floating)
-            && self.demand == *demand
+            && (&self.demand, &self.trial_split) == (demand, trial_split)
     }
 
     /// Applies a delta.

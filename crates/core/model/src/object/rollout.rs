@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::explain::Explanation;
 use crate::spec::{IngressRule, PortSpec};
 use crate::trial::{Trial, TrialVerdict};
-use crate::{ReplicaId, Timestamp};
+use crate::{Name, ReplicaId, Timestamp};
 
 /// One rollout of a service; at most one is in progress, and a newer revision supersedes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,7 +59,7 @@ pub struct Rollout {
     /// Ports and ingress rules of the revisions that it replaces; they stay open while those revisions serve.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub retained: Vec<Exposure>,
-    /// The trial that precedes the first replacement, if the rollout has one. Since cluster version 16.
+    /// The trial of the new revision, if it has one. Since cluster version 16.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<Trial>,
 }
@@ -151,11 +151,8 @@ impl Rollout {
         self.first_batch_verified = false;
         self.message.clear();
         self.paused_by_user = false;
-        if let Some(trial) = self.trial.as_mut().filter(|trial| trial.keeps_old_revision()) {
-            *trial = Trial {
-                attempt: trial.attempt.wrapping_add(1),
-                ..Trial::default()
-            };
+        if let Some(trial) = self.trial.as_mut().filter(|trial| trial.is_open()) {
+            trial.restart();
         }
         for replica in std::mem::take(&mut self.failed) {
             self.acknowledged_failures.retain(|failure| failure.replica != replica);
@@ -172,11 +169,37 @@ impl Rollout {
             - self.acknowledged_failures.iter().filter(failed_again).count()
     }
 
-    /// Returns the trial if the rollout is running, and waits for its verdict.
+    /// Returns the trial if it is collecting evidence. One that a rollout does not wait for may outlast that rollout.
     #[must_use]
     pub fn running_trial(&self) -> Option<&Trial> {
-        let trial = self.trial.as_ref();
-        trial.filter(|trial| self.is_running() && trial.verdict.is_none())
+        let is_active = matches!(self.state, RolloutState::Running | RolloutState::Completed);
+        self.trial.as_ref().filter(|trial| is_active && trial.verdict.is_none())
+    }
+
+    /// Returns the running trial if the rollout has yet to end, and its verdict is worth waiting for.
+    #[must_use]
+    pub fn awaited_trial(&self) -> Option<&Trial> {
+        self.running_trial()
+            .filter(|trial| self.is_running() && trial.is_awaited())
+    }
+
+    /// Returns whether the rollout has yet to get past its trial. A trial in place also runs while a stage waits for its promotion.
+    #[must_use]
+    pub fn is_held_by_trial(&self) -> bool {
+        let is_awaited = self.awaited_trial().is_some() && self.stage_reached_at.is_none();
+        is_awaited || (self.is_open() && self.failed_trial().is_some())
+    }
+
+    /// Returns the run of the test job, if that has failed the trial.
+    #[must_use]
+    pub fn failed_test(&self) -> Option<&Name> {
+        self.failed_trial().filter(|trial| trial.awaits_test)?.test_run.as_ref()
+    }
+
+    /// Returns the trial if the new revision runs beside the old one for it, or has done so.
+    #[must_use]
+    pub fn trial_beside(&self) -> Option<&Trial> {
+        self.trial.as_ref().filter(|trial| !trial.is_in_place)
     }
 
     /// Returns the trial if the new revision has failed it.

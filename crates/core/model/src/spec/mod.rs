@@ -114,7 +114,7 @@ pub use resources::{BlockIo, GenericResource, MEMORY_LIMIT_MIN, Resources, SwapL
 pub use restart::{RestartCondition, RestartPolicy};
 pub use rollout::{
     CanaryStep, FailureAction, PROGRESS_DEADLINE, Replacement, RolloutEngine, RolloutLimits, RolloutStrategy,
-    UpdateConfig, UpdateOrder,
+    TrialConfig, UpdateConfig, UpdateOrder,
 };
 pub use service::{Dependency, DependencyCondition, EndpointMode, Mode, NetworkAttachment, ServiceSpec};
 pub use stateful::{StartOrder, Stateful};

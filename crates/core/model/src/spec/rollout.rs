@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Amount;
-use crate::{BoxedOrDefault, DurationMs};
+use crate::{BoxedOrDefault, DurationMs, Name};
 
 /// How long a replica may take to settle before it counts as failed, as Kubernetes' `progressDeadlineSeconds` (600 s).
 pub const PROGRESS_DEADLINE: DurationMs = DurationMs::secs(600);
@@ -37,6 +37,7 @@ struct EngineFields {
     strategy: RolloutStrategy,
     has_fixed_pace: bool,
     skips_trial: bool,
+    trial: TrialConfig,
 }
 
 impl Default for EngineFields {
@@ -56,6 +57,7 @@ impl Default for EngineFields {
             strategy: config.strategy,
             has_fixed_pace: config.has_fixed_pace,
             skips_trial: config.skips_trial,
+            trial: config.trial,
         }
     }
 }
@@ -87,6 +89,7 @@ impl TryFrom<EngineFields> for RolloutEngine {
             strategy: fields.strategy,
             has_fixed_pace: fields.has_fixed_pace,
             skips_trial: fields.skips_trial,
+            trial: fields.trial,
         }))
     }
 }
@@ -194,6 +197,32 @@ pub struct UpdateConfig {
     /// Whether the new revision gets no trial. Since cluster version 16.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub skips_trial: bool,
+    /// What the trial requires. Since cluster version 16.
+    #[serde(default, skip_serializing_if = "TrialConfig::is_default")]
+    pub trial: TrialConfig,
+}
+
+/// What a trial requires of a new revision. By default, that is to serve as well as the old one.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct TrialConfig {
+    /// The share of the requests and connections that may fail, in thousandths (1 to 500). It replaces the comparison of failures.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_error_permille: Option<u32>,
+    /// The time within which 95 % of the successful requests must be answered. It replaces the comparison of latencies.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_latency: Option<DurationMs>,
+    /// A job in the same namespace, of which one run must succeed against a new replica.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub test: Option<Name>,
+}
+
+impl TrialConfig {
+    /// Returns whether nothing is set.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// The limits of a rollout that starts on the next slot whenever one has an available new replica.
@@ -212,6 +241,10 @@ pub struct RolloutLimits {
     pub min_ready: DurationMs,
     /// The status reports a rollout that has made no progress for this long, but the rollout continues. Zero is unlimited.
     pub progress_deadline: DurationMs,
+    /// Whether the rollout waits for the verdict of its trial, and pauses after a bad one. Otherwise the verdict is only reported. Since
+    /// cluster version 16.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub obeys_trial: bool,
 }
 
 /// When a rollout with [`RolloutLimits`] replaces old replicas.
@@ -263,6 +296,7 @@ impl Default for UpdateConfig {
             strategy: RolloutStrategy::Rolling,
             has_fixed_pace: false,
             skips_trial: false,
+            trial: TrialConfig::default(),
         }
     }
 }

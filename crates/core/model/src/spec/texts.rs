@@ -234,9 +234,10 @@ structs! {
     TerminationMessage { Other: path falls_back_to_log; }
     TokenProjection { Other: audience lifetime; }
     Toleration { Other: key value effect duration; }
+    TrialConfig { Other: max_error_permille max_latency test; }
     UpdateConfig {
         Other: parallelism batch_percent delay failure_action monitor max_failure_permille order allow_downtime
-            progress_deadline strategy has_fixed_pace skips_trial;
+            progress_deadline strategy has_fixed_pace skips_trial trial;
     }
     User { Other: user group; }
     VolumePolicy { Other: volume size backup standby class; }

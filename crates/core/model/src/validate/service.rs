@@ -313,6 +313,12 @@ fn batches(at: Field<'_>, config: &UpdateConfig) {
     at.key("delay").duration(config.delay);
     at.key("monitor").duration(config.monitor);
     at.key("progress_deadline").duration(config.progress_deadline);
+    let trial = at.key("trial");
+    trial
+        .key("max_error_permille")
+        .within(config.trial.max_error_permille, 1..=500_u32);
+    let max_latency_ms = config.trial.max_latency.map(|latency| latency.0);
+    trial.key("max_latency").within(max_latency_ms, 5..=60_000_u64);
     let at = at.key("strategy");
     match &config.strategy {
         RolloutStrategy::Rolling => {}

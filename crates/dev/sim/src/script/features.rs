@@ -41,7 +41,7 @@ pub enum Feature {
     Csi,
     /// Replicas keep writing to their volumes, which move and have standby copies.
     Volumes,
-    /// Services have clients through the ingress, and good and bad releases.
+    /// Services have clients, and good and bad releases.
     Trials,
 }
 

@@ -10,7 +10,7 @@ use crate::specs;
 
 const SITE: &str = "site";
 
-/// Adds a service with several releases, and gives the other replicated services an ingress rule too.
+/// Adds a service with several releases, and gives the other replicated services clients too: all have an ingress rule, or get connections.
 pub(super) fn add(steps: &mut Vec<Step>, rng: &mut Rng) {
     steps.push(Step::apply(1_500, SITE, release(rng, 0)));
     for number in 1..=rng.between(1, 3) {
@@ -28,8 +28,15 @@ pub(super) fn add(steps: &mut Vec<Step>, rng: &mut Rng) {
         let at = rng.between(6_000, FAULT_PHASE_MS);
         steps.extend(rng.one_in(4).then(|| Step::new(at, action)));
     }
+    let has_ingress = !rng.one_in(3);
+    let stops_first = rng.one_in(3);
     for (name, spec) in applied_specs(steps) {
-        if matches!(spec.mode, Mode::Replicated { .. }) {
+        if name == SITE {
+            spec.update.batches_mut().allow_downtime = stops_first;
+        }
+        if matches!(spec.mode, Mode::Replicated { .. }) && !has_ingress {
+            spec.expose = vec!["80".to_string()].into();
+        } else if matches!(spec.mode, Mode::Replicated { .. }) {
             let host = format!("{name}.test").parse().expect("a valid host");
             spec.ingress = vec![IngressRule::new(host, "/".parse().expect("a valid path"), Some(80))];
         }

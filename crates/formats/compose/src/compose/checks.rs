@@ -12,6 +12,7 @@ use crate::diagnostic::{Sink, Site};
 /// Runs all checks and applies the defaults that follow from dependencies.
 pub(crate) fn across_services(services: &mut [ParsedService], inactive: &BTreeSet<Name>, sink: &Sink) {
     check_dependencies(services, inactive, sink);
+    check_tests(services, inactive, sink);
     check_ipv6_ports(services, sink);
     one_off_services(services, sink);
 }
@@ -72,6 +73,36 @@ fn report_unknown(
     let others = names.iter().filter(|other| *other != dependant);
     let help = nearest(name.as_str(), others.map(Name::as_str)).map(|other| format!("did you mean '{other}'?"));
     sink.error(&site, format!("service '{name}' not found"), help);
+}
+
+/// Checks that the test of each trial is a job that is deployed with its service.
+fn check_tests(services: &[ParsedService], inactive: &BTreeSet<Name>, sink: &Sink) {
+    for service in services {
+        let test = service
+            .spec
+            .update
+            .batches()
+            .and_then(|config| config.trial.test.as_ref());
+        let Some((name, site)) = test.zip(service.test.as_ref()) else {
+            continue;
+        };
+        let (problem, help) = match services.iter().find(|other| other.name == *name) {
+            Some(job) if job.spec.mode.is_job() => continue,
+            Some(_) => (
+                "is not a job",
+                Some("give it `deploy.mode: replicated-job`".to_string()),
+            ),
+            None if inactive.contains(name) => (
+                "is not in an active profile",
+                Some("activate one of its profiles".to_string()),
+            ),
+            None => {
+                let other = nearest(name.as_str(), services.iter().map(|other| other.name.as_str()));
+                ("not found", other.map(|other| format!("did you mean '{other}'?")))
+            }
+        };
+        sink.error(site, format!("service '{name}' {problem}"), help);
+    }
 }
 
 /// Warns about ports on an IPv6 address whose service has no IPv6, because they are forwarded to replicas over IPv6.

@@ -577,6 +577,12 @@ pub(crate) const ROLLOUT: &[Key] = &[
     ("blue_green", Supported),
 ];
 pub(crate) const CANARY_STEP: &[Key] = &[("percent", Supported), ("hold", Supported)];
+pub(crate) const TRIAL: &[Key] = &[
+    ("max_error_rate", Supported),
+    ("max_latency", Supported),
+    ("test", Supported),
+];
+
 pub(crate) const BLUE_GREEN: &[Key] = &[("hold", Supported)];
 pub(crate) const JOB: &[Key] = &[
     ("completions", Supported),

@@ -154,6 +154,8 @@ pub(crate) struct ParsedService {
     pub ports: Vec<Site>,
     /// The location of each entry of `spec.depends_on`.
     pub depends_on: BTreeMap<Name, Site>,
+    /// The location of the name of its test job.
+    pub test: Option<Site>,
     /// The service whose network this one shares, and the location of that setting.
     pub shares_network_of: Option<(Name, Site)>,
     /// Its references to the volumes and namespaces of other containers.

@@ -133,6 +133,7 @@ const EXTENSION: &[Mapping] = mappings! {
     "Service.rollout" => ROLLOUT,
     "Service.rollout.blue_green" => BLUE_GREEN,
     "Service.rollout.canary" => CANARY_STEP,
+    "Service.rollout.trial" => TRIAL,
     "Service.shared_volumes" => SHARED_VOLUME,
     "Service.stateful" => STATEFUL,
 };

@@ -147,6 +147,7 @@ fn service(at: &Cursor<'_>, name: Name, context: &Context<'_>) -> ParsedService 
         spec,
         ports: port_sites,
         depends_on: dependency_sites,
+        test: super::workload::test_site(at),
         shares_network_of: at.read("network_mode", network::shared_network_host),
         references: super::joins::references(at),
         has_restart,

@@ -1,10 +1,12 @@
 //! Workload settings in a service's `x-gantry`: staged rollouts, job limits, cron jobs, stateful services and
 //! autoscaling.
 
+use crate::diagnostic::Site;
+use gantry_model::DurationMs;
 use gantry_model::Name;
 use gantry_model::spec::{
     CanaryStep, Concurrency, CronSpec, FollowSpec, JobSpec, Mode, Mount, MountKind, RolloutStrategy, ServiceSpec,
-    StartOrder, Stateful, UpdateOrder, VOLUME_SLOT,
+    StartOrder, Stateful, TrialConfig, UpdateOrder, VOLUME_SLOT,
 };
 
 use super::scalar::{boolean, choice, count, integer, parsed, scalar, text, time_zone};
@@ -76,8 +78,10 @@ fn rollout(at: &Cursor<'_>, spec: &mut ServiceSpec) {
         spec.update.batches_mut().progress_deadline = deadline;
         spec.rollback.batches_mut().progress_deadline = deadline;
     }
-    if let Some(has_trial) = at.read("trial", boolean) {
-        spec.update.batches_mut().skips_trial = !has_trial;
+    match at.get("trial") {
+        Some(settings) if settings.is_map() => spec.update.batches_mut().trial = trial(&settings),
+        Some(setting) => spec.update.batches_mut().skips_trial = boolean(&setting) == Some(false),
+        None => {}
     }
     spec.revisions_kept = at.read("history", |at| {
         u8::try_from(integer(at, 1, u8::MAX.into())?).ok()?.try_into().ok()
@@ -97,6 +101,45 @@ fn rollout(at: &Cursor<'_>, spec: &mut ServiceSpec) {
         let hold = blue_green.read("hold", parsed);
         spec.update.batches_mut().strategy = RolloutStrategy::BlueGreen { hold };
     }
+}
+
+fn trial(at: &Cursor<'_>) -> TrialConfig {
+    at.check_keys(keys::TRIAL);
+    TrialConfig {
+        max_error_permille: at.read("max_error_rate", error_rate),
+        max_latency: at.read("max_latency", max_latency),
+        test: at.read("test", parsed),
+    }
+}
+
+/// Reads a percentage, and returns it in thousandths.
+fn error_rate(at: &Cursor<'_>) -> Option<u32> {
+    let text = scalar(at)?.text.trim();
+    let percent = text
+        .strip_suffix('%')
+        .and_then(|number| number.trim().parse::<f64>().ok());
+    let percent = percent.filter(|percent| (0.1..=50.0).contains(percent));
+    if percent.is_none() {
+        at.error(format!("invalid error rate '{text}': expected 0.1% to 50%"));
+    }
+    Some((percent? * 10.0).round() as u32)
+}
+
+fn max_latency(at: &Cursor<'_>) -> Option<DurationMs> {
+    let latency: DurationMs = parsed(at)?;
+    let is_valid = (DurationMs(5)..=DurationMs::secs(60)).contains(&latency);
+    if !is_valid {
+        at.error(format!("invalid latency '{latency}': expected 5ms to 1m"));
+    }
+    is_valid.then_some(latency)
+}
+
+/// Returns the location of the name of the service's test job.
+pub(crate) fn test_site(service: &Cursor<'_>) -> Option<Site> {
+    let extension = service.get("x-gantry")?;
+    let rollout = extension.get("rollout")?;
+    let trial = rollout.get("trial").filter(Cursor::is_map)?;
+    Some(trial.get("test")?.site())
 }
 
 enum Batch {

@@ -344,3 +344,26 @@ fn balance_options_are_read() {
     let found = first_diagnostic("x-gantry: {balance: {prefer: rack}}");
     assert!(found.starts_with("x-gantry.balance.prefer: "), "{found}");
 }
+
+#[test]
+fn the_limits_and_the_test_of_a_trial_are_checked() {
+    let limited = service("x-gantry: {rollout: {trial: {max_error_rate: 0.5%, max_latency: 300ms}}}").update;
+    let trial = &limited.batches().expect("batches").trial;
+    assert_eq!(
+        (trial.max_error_permille, trial.max_latency),
+        (Some(5), Some(DurationMs(300)))
+    );
+    for (settings, expected) in [
+        (
+            "max_error_rate: 0.02",
+            "invalid error rate '0.02': expected 0.1% to 50%",
+        ),
+        ("max_error_rate: 0%", "invalid error rate '0%'"),
+        ("max_latency: 2m", "invalid latency '2m': expected 5ms to 1m"),
+        ("test: smoke", "service 'smoke' not found"),
+        ("test: a", "service 'a' is not a job"),
+    ] {
+        let diagnostic = first_diagnostic(&format!("x-gantry: {{rollout: {{trial: {{{settings}}}}}}}"));
+        assert!(diagnostic.contains(expected), "{diagnostic}");
+    }
+}

@@ -17,6 +17,9 @@ use super::{injection, template};
 use crate::pod_template::wants_lease;
 use crate::{Write, pod};
 
+/// The annotation with which the rollouts of a workload wait for the verdict of their trial.
+const ANNOTATION_TRIAL: &str = "gantry.io/trial";
+
 /// A workload and the service that it is about to get.
 pub(super) struct Workload<'a> {
     pub(super) resource: &'a ResourceType,
@@ -130,7 +133,18 @@ impl Workload<'_> {
         if kind == KubeKind::StatefulSet {
             make_stateful(settings, &mut spec);
         }
-        set_window(kind, settings, &mut spec);
+        let obeys_trial = super::demand::annotation(self.object, ANNOTATION_TRIAL, "true or false")
+            .map_err(|error| Status::invalid(self.resource, self.name(), &[error]))?;
+        if template.at("metadata.annotations").get(ANNOTATION_TRIAL).is_some() {
+            write.warn(format!(
+                "the annotation {ANNOTATION_TRIAL} applies only to the workload itself, not to its pod template"
+            ));
+        }
+        let limits = RolloutLimits {
+            obeys_trial: obeys_trial.unwrap_or(false),
+            ..limits(kind, settings)
+        };
+        set_window(limits, &mut spec);
         let kept = number(settings, "revisionHistoryLimit").unwrap_or(0).saturating_add(1);
         spec.revisions_kept = NonZeroU8::new(u8::try_from(kept).unwrap_or(u8::MAX));
         match paused {
@@ -222,7 +236,7 @@ impl Workload<'_> {
             return Ok(spec);
         }
         // Stop-first, because the successor has the same name.
-        set_window(KubeKind::Pod, settings, &mut spec);
+        set_window(limits(KubeKind::Pod, settings), &mut spec);
         Ok(spec)
     }
 }
@@ -263,8 +277,8 @@ fn make_stateful(settings: &Value, spec: &mut ServiceSpec) {
     spec.template.identity.subdomain = Some(settings.text("serviceName").to_string()).filter(|name| !name.is_empty());
 }
 
-fn set_window(kind: KubeKind, settings: &Value, spec: &mut ServiceSpec) {
-    spec.update = RolloutEngine::Window(limits(kind, settings)).into();
+fn set_window(limits: RolloutLimits, spec: &mut ServiceSpec) {
+    spec.update = RolloutEngine::Window(limits).into();
     spec.rollback.clone_from(&spec.update);
 }
 
@@ -293,6 +307,7 @@ fn limits(kind: KubeKind, settings: &Value) -> RolloutLimits {
         },
         min_ready: seconds(settings, "minReadySeconds").unwrap_or_default(),
         progress_deadline: seconds(settings, "progressDeadlineSeconds").unwrap_or(PROGRESS_DEADLINE),
+        obeys_trial: false,
     }
 }
 

@@ -216,7 +216,9 @@ impl Progress<'_> {
         let has_deadline = self.is_rolling() || !is_available || counts.ready == 0;
         let (holds, reason) = match self.is_current() {
             _ if self.object.is_true("spec.paused") => ("Unknown", "DeploymentPaused"),
-            true if is_complete => ("True", "NewReplicaSetAvailable"),
+            // Clients such as `kubectl rollout status` know no other reason for a failure.
+            true if self.has_failed_trial() => ("False", "ProgressDeadlineExceeded"),
+            true if is_complete && !self.awaits_verdict() => ("True", "NewReplicaSetAvailable"),
             true if has_deadline && self.is_late() => ("False", "ProgressDeadlineExceeded"),
             _ => ("True", "ReplicaSetUpdated"),
         };
@@ -225,6 +227,26 @@ impl Progress<'_> {
         let progress = condition(("Progressing", holds), reason, &message, since, "lastUpdateTime");
         status.set("conditions", vec![availability, progress]);
         status
+    }
+
+    fn has_failed_trial(&self) -> bool {
+        let rollout = self.service.rollout.as_deref();
+        rollout.is_some_and(|rollout| rollout.is_open() && !rollout.is_running() && rollout.failed_trial().is_some())
+    }
+
+    fn awaits_verdict(&self) -> bool {
+        let obeys_trial = self
+            .service
+            .spec
+            .update
+            .limits()
+            .is_some_and(|limits| limits.obeys_trial);
+        obeys_trial
+            && self
+                .service
+                .rollout
+                .as_deref()
+                .is_some_and(|rollout| rollout.running_trial().is_some())
     }
 
     fn is_late(&self) -> bool {

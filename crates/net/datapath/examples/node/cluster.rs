@@ -79,6 +79,7 @@ pub fn service(number: u32, endpoints: u32, has_grown: bool) -> FrontendAssignme
         node_access: Default::default(),
         one_off_of: None,
         floating: None,
+        trial_split: None,
         demand: None,
         hosts: Vec::new(),
     }

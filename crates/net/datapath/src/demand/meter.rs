@@ -17,7 +17,8 @@ use rtnetlink::sys::Socket;
 
 use super::thread_cpu_time;
 use crate::netlink::{self, attribute};
-use crate::nft_netlink::{Attributes, ELEMENT_GET, REQUEST};
+use crate::nft_netlink::{Attributes, REQUEST};
+use crate::set_counters;
 
 /// The pause between two scans of the conntrack table, as a multiple of the CPU time of the first: they take 2 % of a core.
 const SCAN_PAUSE_FACTOR: u32 = 50;
@@ -207,29 +208,11 @@ impl Entry {
 }
 
 fn read_counters(socket: &Socket, table: &str) -> io::Result<Counters> {
-    const ELEMENTS: u16 = 3;
     let mut counters = Counters::new();
-    for family in [nix::libc::NFPROTO_IPV4, nix::libc::NFPROTO_IPV6] {
-        let set = Attributes::default().text(1, table).text(2, ARRIVALS_SET);
-        let request = set.message(ELEMENT_GET, REQUEST | NLM_F_DUMP, (family as u8, 0));
-        let dumped = netlink::dump(socket, &request, |attributes| {
-            let elements = netlink::attributes(attribute(attributes, ELEMENTS).unwrap_or_default());
-            counters.extend(elements.filter_map(|(_, element)| parse_counter(element)));
-        });
-        match dumped {
-            // This family has no such table.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            result => result?,
-        }
-    }
+    set_counters::read(socket, table, ARRIVALS_SET, |key, packets| {
+        let (client, endpoint) = key.split_at(key.len() / 2);
+        let addresses = netlink::address(client).zip(netlink::address(endpoint));
+        counters.extend(addresses.map(|addresses| (addresses, packets)));
+    })?;
     Ok(counters)
-}
-
-fn parse_counter(element: &[u8]) -> Option<((IpAddr, IpAddr), u64)> {
-    const KEY: [u16; 2] = [1, 1];
-    const PACKETS: [u16; 3] = [7, 2, 2];
-    let key = netlink::nested(element, &KEY)?;
-    let (client, endpoint) = key.split_at(key.len() / 2);
-    let packets = u64::from_be_bytes(*netlink::nested(element, &PACKETS)?.first_chunk()?);
-    Some(((netlink::address(client)?, netlink::address(endpoint)?), packets))
 }

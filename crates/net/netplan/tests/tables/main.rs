@@ -3,6 +3,7 @@
 mod demand;
 mod dns;
 mod pods;
+mod trials;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -98,6 +99,7 @@ fn service(id: u64, namespace: &str, text: &str, networks: &[&str]) -> FrontendA
         node_access: Default::default(),
         one_off_of: None,
         floating: None,
+        trial_split: None,
         demand: None,
         hosts: Vec::new(),
     }

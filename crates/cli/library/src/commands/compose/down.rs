@@ -90,7 +90,12 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &DownArgs) -> 
     let mut orphans = orphans(&manifest.map_or_else(|| scope.clone(), selection::defined), &stored);
     orphans.extend(selection::one_offs(&stored, &names));
     if !args.remove_orphans {
-        warn_about_orphans(&std::mem::take(&mut orphans));
+        // These would delete themselves later, as the failed test of a trial does.
+        let is_expiring =
+            |job: &&Service| job.job.ended.is_some() && job.spec.is_one_off() && job.spec.job.ttl.is_some();
+        let expiring: Names = stored.iter().filter(is_expiring).map(|job| job.name.clone()).collect();
+        warn_about_orphans(&(&orphans - &expiring));
+        orphans = &orphans & &expiring;
     }
     let images = match args.rmi {
         Some(which) => stored_images(&client, &project, (&(&names | &orphans), &deployed), which).await?,

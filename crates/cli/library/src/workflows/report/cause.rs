@@ -49,10 +49,27 @@ impl Cause {
                 .help
                 .push(format!("see `gantry events -n {}`", incident.namespace)),
         }
+        let rollout = member.and_then(|member| member.service.rollout.as_deref());
+        if let Some(run) = rollout
+            .and_then(Rollout::failed_test)
+            .and_then(|run| project.members.get(run))
+        {
+            cause.blame_test(run);
+        }
         if let Some(timeout) = &incident.timeout {
             cause.text = format!("{timeout}: {}", cause.text);
         }
         cause
+    }
+
+    /// Shows the logs of a test job instead of those of the revision that has failed it.
+    fn blame_test(&mut self, run: &Member) {
+        let service = &run.service;
+        if let Some(culprit) = Culprit::among(&run.replicas, Some(service), service.revision).filter(Culprit::has_run) {
+            self.culprit = Some(culprit);
+            self.help
+                .push(format!("see `gantry logs {}/{}`", service.namespace, service.name));
+        }
     }
 
     fn examine(&mut self, member: &Member, expected: Option<u32>, must_complete: bool) {
@@ -95,8 +112,13 @@ impl Cause {
         }
         let culprit = Culprit::among(&member.replicas, Some(service), revision);
         // A ready replica of a service that is merely slow is not to blame.
+        let has_failed_trial = service.rollout.as_deref().and_then(Rollout::failed_trial).is_some();
         let is_suspect = |culprit: &Culprit| {
-            must_complete || culprit.is_failing() || !culprit.replica.is_ready() || culprit.replica.held
+            must_complete
+                || has_failed_trial
+                || culprit.is_failing()
+                || !culprit.replica.is_ready()
+                || culprit.replica.held
         };
         let culprit = culprit.filter(|culprit| !service.pull.failed && is_suspect(culprit));
         let running = culprit
@@ -200,10 +222,17 @@ fn remedy(member: &Member, culprit: Option<&Culprit>) -> Option<String> {
         return Some(text.to_string());
     }
     let service = &member.service;
-    if service.rollout.as_deref().and_then(Rollout::failed_trial).is_some() {
+    if let Some(trial) = service.rollout.as_deref().and_then(Rollout::failed_trial) {
         let qualified = format!("{}/{}", service.namespace, service.name);
+        let in_place = match trial.is_in_place {
+            true => format!(
+                "the new revision keeps its traffic: deploy a fix, or return with `gantry service abort {qualified}` if the old \
+                 revision can use the data as it is now; "
+            ),
+            false => String::new(),
+        };
         return Some(format!(
-            "if you doubt the verdict, repeat the trial with `gantry service resume {qualified}`, \
+            "{in_place}if you doubt the verdict, repeat the trial with `gantry service resume {qualified}`, \
              or override it with `gantry service promote {qualified}`"
         ));
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_client::{Client, Query};
 use gantry_model::Name;
-use gantry_model::object::{ConditionKind, ConditionReason, Replica, RolloutState, Service, ServiceStatus};
+use gantry_model::object::{ConditionKind, ConditionReason, Replica, Rollout, RolloutState, Service, ServiceStatus};
 use gantry_model::phase::{ObservedContainer, Phase};
 use gantry_model::spec::DependencyCondition;
 
@@ -81,6 +81,14 @@ impl Member {
             .status
             .as_ref()
             .filter(|_| !self.service.spec.mode.is_job() && !self.service.is_undone())?;
+        // A revision that has failed a trial in place keeps its traffic.
+        let has_failed_trial = self
+            .service
+            .rollout
+            .as_deref()
+            .and_then(Rollout::failed_trial)
+            .is_some();
+        let culprit = culprit.filter(|_| !has_failed_trial);
         let serving = self.replicas.iter().filter(|replica| {
             let is_culprit = culprit.is_some_and(|culprit| culprit.replica.id == replica.id);
             // It keeps its traffic beside a container that only shares its network.
@@ -91,7 +99,7 @@ impl Member {
         let count = serving.clone().count().min(status.replicas.ready as usize);
         let revisions: BTreeSet<u32> = serving.map(|replica| replica.revision).collect();
         let mut notes = Vec::new();
-        if revisions.iter().any(|revision| *revision != expected) {
+        if has_failed_trial || revisions.iter().any(|revision| *revision != expected) {
             let numbers: Vec<String> = revisions.iter().map(u32::to_string).collect();
             notes.push(format!("revision {}", numbers.join(" and ")));
         }

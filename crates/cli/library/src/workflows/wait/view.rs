@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_env::{Env, System};
-use gantry_model::object::{ConditionKind, ConditionReason, Replica, Service, ServiceStatus, Slot, Suspension};
+use gantry_model::object::{
+    ConditionKind, ConditionReason, Replica, Rollout, Service, ServiceStatus, Slot, Suspension,
+};
 use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::spec::{DependencyCondition, Mode, RestartCondition};
 use gantry_model::{DurationMs, Name, NodeId, ReplicaId};
@@ -161,7 +163,9 @@ impl View {
         let serves = |replica: &Replica| {
             (replica.is_ready() && is_steady(replica)) || replica.observed.phase == Phase::Completed
         };
-        if (is_converged || (is_available && self.fills(seen, serves)))
+        // Replicas that have replaced all others may still be on trial.
+        let is_on_trial = service.rollout.as_deref().is_some_and(Rollout::is_held_by_trial);
+        if (is_converged || (is_available && !is_on_trial && self.fills(seen, serves)))
             && let Some(ready) = self.ready(seen)
         {
             return ready;

@@ -47,7 +47,7 @@ pub fn rollout_action(
     let (kind, message) = match rollout_action {
         RolloutAction::Pause => pause(service, &mut updated, env)?,
         RolloutAction::Resume => resume(state, service, &mut updated, env)?,
-        RolloutAction::Promote { all } if rollout.running_trial().is_some() || rollout.failed_trial().is_some() => {
+        RolloutAction::Promote { all } if rollout.is_held_by_trial() => {
             override_trial(state, service, &mut updated, all, env)
         }
         RolloutAction::Promote { all } => promote_rollout(service, &mut updated, all)?,

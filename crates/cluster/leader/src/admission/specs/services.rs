@@ -11,7 +11,7 @@ use gantry_model::object::{
 };
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::resource::{OwnerReference, ResourceRange, Setting};
-use gantry_model::spec::{Container, Mode, ServiceSpec};
+use gantry_model::spec::{Container, Mode, RolloutEngine, ServiceSpec};
 use gantry_model::version::ClusterVersion;
 use gantry_model::{
     ApiError, BoxedOrDefault, ChangeDetail, ErrorCode, Name, ObjectRef, QualifiedName, ServiceId, plural,
@@ -201,13 +201,26 @@ fn create_service(
 }
 
 /// Removes the settings that servers of the previous release cannot read, until the cluster version is raised. They only turn off
-/// behaviour that does not exist before that.
-fn fit_cluster_version(state: &State, spec: &mut ServiceSpec) {
+/// behaviour that does not exist before that. Settings that ask for such behaviour are rejected.
+fn fit_cluster_version(state: &State, object: &str, spec: &mut ServiceSpec) -> Result<(), ApiError> {
     if state
         .cluster_version()
         .is_none_or(|version| version >= ClusterVersion::TRIALS)
     {
-        return;
+        return Ok(());
+    }
+    let asks_for_trial = |engine: &RolloutEngine| match engine {
+        RolloutEngine::Batches(config) => !config.trial.is_default(),
+        RolloutEngine::Window(limits) => limits.obeys_trial,
+    };
+    if asks_for_trial(&spec.update) || asks_for_trial(&spec.rollback) {
+        let reason = format!(
+            "the settings of a trial require cluster version {}",
+            ClusterVersion::TRIALS
+        );
+        return Err(
+            ApiError::invalid(object, reason).hint("finish the upgrade of the cluster, or remove these settings")
+        );
     }
     for engine in [&mut spec.update, &mut spec.rollback] {
         if engine
@@ -219,6 +232,7 @@ fn fit_cluster_version(state: &State, spec: &mut ServiceSpec) {
             config.skips_trial = false;
         }
     }
+    Ok(())
 }
 
 fn create_pinned(
@@ -230,7 +244,7 @@ fn create_pinned(
 ) -> Result<(), ApiError> {
     let object = format!("service {namespace}/{name}");
     let now = builder.now;
-    fit_cluster_version(builder.state, &mut spec);
+    fit_cluster_version(builder.state, &object, &mut spec)?;
     validate::service(&object, &spec)?;
     validate::grow(builder, &object, None, spec.mode)?;
     let ports = builder.network.ports(&object, id, namespace, &spec.ports)?;
@@ -322,7 +336,7 @@ impl<'a> Update<'a> {
         mut spec: ServiceSpec,
         cause: UpdateCause,
     ) -> Result<Self, ApiError> {
-        fit_cluster_version(builder.state, &mut spec);
+        fit_cluster_version(builder.state, &existing.object(), &mut spec)?;
         let pulls = resolve_images(builder, existing, &mut spec, cause)?;
         let kept = match matches!(cause, UpdateCause::Apply | UpdateCause::Image) {
             true => followed::keep_digest(builder.state, existing, &mut spec),

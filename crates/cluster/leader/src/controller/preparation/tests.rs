@@ -148,6 +148,7 @@ impl World {
 
 fn window(replacement: Replacement) -> RolloutEngine {
     RolloutEngine::Window(RolloutLimits {
+        obeys_trial: false,
         replacement,
         max_surge: Amount::Count(0),
         max_unavailable: Amount::Count(1),

@@ -16,13 +16,15 @@ fn on_trial(replica: u64, share_ppm: u32) -> Fixture {
         replicas: vec![ReplicaId(replica)],
         held: service.endpoints.split_off(1),
         trial: Some(TrialStep {
+            service: ServiceId(1),
+            is_in_place: false,
             revision: 2,
             attempt: 0,
             share_ppm,
         }),
         ..TrafficSplit::default()
     };
-    service.ingress.as_mut().expect("rules").split = Some(split);
+    service.trial_split = Some(Box::new(split));
     fixture.rig.apply(&[service]);
     take(&fixture);
     fixture
@@ -111,4 +113,31 @@ fn a_request_that_hangs_is_overdue_and_fails_when_its_client_gives_up() {
     until("it is overdue", || take(&fixture).new.overdue == 1);
     drop(client);
     until("it has failed", || take(&fixture).new.failed == 1);
+}
+
+#[test]
+fn a_trial_in_place_is_observed_without_steering_any_request() {
+    let fixture = Fixture::new(|config| config.workers = 1);
+    let mut service = fixture.service(&[1, 2], None);
+    service.trial_split = Some(Box::new(TrafficSplit {
+        replicas: vec![ReplicaId(2)],
+        trial: Some(TrialStep {
+            service: ServiceId(1),
+            is_in_place: true,
+            ..TrialStep::default()
+        }),
+        ..TrafficSplit::default()
+    }));
+    fixture.rig.apply(&[service]);
+    let mut to_new = 0;
+    for _ in 0..20 {
+        let mut client = fixture.get("/");
+        let request = fixture.next();
+        to_new += u32::from(request.replica == 2);
+        request.respond(200);
+        assert_eq!(status(&mut client), 200);
+    }
+    let evidence = take(&fixture);
+    assert!((5..=15).contains(&to_new), "{to_new} of 20");
+    assert_eq!((evidence.new.started, evidence.old.started), (to_new, 20 - to_new));
 }

@@ -3,6 +3,7 @@
 
 use std::error::Error;
 use std::sync::Arc;
+use std::time::Duration;
 
 use gantry_env::System;
 use gantry_ingress::{Certificates, Config, Ingress, Table};
@@ -21,5 +22,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let ingress = Ingress::new(config, Arc::new(System))?;
     let table = Table::default().updated(serde_json::from_slice(&std::fs::read(file)?)?);
     ingress.apply(table, Certificates::default()).await?;
-    std::future::pending().await
+    // As an agent does. A revision on trial would otherwise lose its share.
+    loop {
+        tokio::time::sleep(Duration::from_millis(250)).await;
+        drop(ingress.take_evidence());
+    }
 }

@@ -184,7 +184,7 @@ pub struct Outcomes {
     pub succeeded: u32,
     /// Server errors, refused and reset connections, timeouts, and requests whose client gave up waiting.
     pub failed: u32,
-    /// The connections among `failed` that were never accepted. It is 0 for requests.
+    /// Those among `failed` whose connection was never accepted.
     pub refused: u32,
     /// Requests that have become overdue, whatever became of them later.
     pub overdue: u32,

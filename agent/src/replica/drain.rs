@@ -160,7 +160,9 @@ fn is_member(view: &ClusterView, service: ServiceId, address: IpAddr) -> bool {
         return false;
     };
     let mut networks = frontend.members.values();
+    let mut slots = frontend.stable_replicas.iter();
     networks.any(|members| members.binary_search(&address).is_ok())
+        || slots.any(|replica| replica.slot_address == Some(address))
 }
 
 /// Returns whether the replica has a reachable listener, and so could still get a new connection.

@@ -761,7 +761,7 @@ fn host_files(
     let container = &*container;
     let host_info = HostInfo {
         hostname,
-        address: (!item.spec.networks.is_empty()).then_some(item.address),
+        address: (!item.spec.networks.is_empty()).then(|| item.own_address()),
         gateway: node.subnet.address(1).unwrap_or_else(|| node.subnet.base()),
     };
     let resolv_conf = resolv_conf(item, container, host_info.gateway).to_string();

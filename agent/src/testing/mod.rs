@@ -72,6 +72,7 @@ pub(crate) fn spec() -> ServiceSpec {
 pub(crate) fn replica(slot: u32) -> ReplicaAssignment {
     ReplicaAssignment {
         id: ReplicaId(u64::from(slot)),
+        stable_addresses: Vec::new(),
         service: ServiceId(1),
         namespace: "shop".parse().expect("a name"),
         service_name: "web".parse().expect("a name"),

@@ -22,6 +22,8 @@ use crate::testing::{node, replica};
 fn record() -> Record {
     let mut item = replica(1);
     Arc::make_mut(&mut item.spec).template.first_mut().hooks.pre_stop = vec![Hook::Sleep(DurationMs(1))];
+    let stable = json!([{ "address": "172.28.0.9", "subnet": "172.28.0.0/24", "ipv6": "fd00::9" }]);
+    item.stable_addresses = serde_json::from_value(stable).unwrap();
     Record {
         machine: Machine::new(Policy::of(&item.spec, BTreeSet::from([80]))),
         images: BTreeMap::from([(0, ImageMetadata::default())]),
@@ -45,6 +47,8 @@ fn set() -> Vec<Assignment> {
             "endpoints": [{ "replica": 1, "node": 1, "address": "10.128.0.2", "slot": { "index": 1 } }],
             "hosts": [{ "replica": 1, "address": "10.128.0.2", "slot": { "index": 1 }, "hostname": "web-1" }],
             "trial_split": split,
+            "stable_replicas": [{ "address": "10.128.0.2", "slot_address": "10.96.0.2", "is_held": true }],
+            "only_slot_address": "10.96.0.2",
         },
         {
             "item": "data", "id": 3, "kind": "config", "namespace": "shop", "name": "site", "version": 1,

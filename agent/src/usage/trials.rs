@@ -24,6 +24,8 @@ struct Subject {
     /// The addresses of the two revisions' replicas.
     new: BTreeSet<Ipv4Addr>,
     old: BTreeSet<Ipv4Addr>,
+    /// The replicas that get connections at their stable address before they are ready. What they refuse counts for neither revision.
+    starting: BTreeSet<Ipv4Addr>,
     recent_requests: TrafficCount,
 }
 
@@ -90,6 +92,7 @@ fn subjects<'a>(
             step,
             new: BTreeSet::new(),
             old: BTreeSet::new(),
+            starting: BTreeSet::new(),
             recent_requests: TrafficCount::default(),
         });
         subject.recent_requests = [subject.recent_requests, recent_requests(frontend)].into_iter().sum();
@@ -106,8 +109,18 @@ fn subjects<'a>(
             .flatten()
             .filter(|_| step.is_in_place && split.replicas.is_empty());
         subject.old.extend(members);
+        subject.starting.extend(starting(frontend));
     }
     subjects
+}
+
+fn starting(frontend: &FrontendAssignment) -> impl Iterator<Item = Ipv4Addr> + '_ {
+    let is_starting = |address: &Ipv4Addr| {
+        frontend.hosts.iter().any(|host| host.address == *address)
+            && frontend.endpoints.iter().all(|endpoint| endpoint.address != *address)
+    };
+    let stable = frontend.stable_replicas.iter().filter(|replica| !replica.is_held);
+    stable.map(|replica| replica.address).filter(is_starting)
 }
 
 impl Subject {
@@ -118,11 +131,13 @@ impl Subject {
         let subject = earlier
             .filter(|earlier| earlier.step.attempt != self.step.attempt)
             .unwrap_or(self);
+        let mut starting = self.starting.clone();
+        starting.extend(earlier.iter().flat_map(|earlier| &earlier.starting));
         let evidence = Evidence {
             step: subject.step,
             is_of_connections: true,
-            old: readings.outcomes(&subject.old),
-            new: readings.outcomes(&subject.new),
+            old: readings.outcomes(&(&subject.old - &starting)),
+            new: readings.outcomes(&(&subject.new - &starting)),
             failing_paths: Vec::new(),
         };
         (evidence.old != Outcomes::default() || evidence.new != Outcomes::default()).then_some(evidence)

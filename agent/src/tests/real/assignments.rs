@@ -29,6 +29,8 @@ pub(super) fn service(name: &str, vip: Ipv4Addr) -> Assignment {
         one_off_of: None,
         floating: None,
         trial_split: None,
+        only_slot_address: None,
+        stable_replicas: Vec::new(),
         demand: None,
         hosts: Vec::new(),
     }))

@@ -133,6 +133,7 @@ impl AssignedReplica {
             desired: Convert::to_proto(&replica.desired),
             stop_timeout_ms: replica.stop_timeout.map(|timeout| timeout.0),
             is_watched: replica.is_watched,
+            stable_addresses: Convert::to_proto(&replica.stable_addresses),
             pod: replica.pod.as_deref().map(Convert::to_proto),
         }
     }
@@ -167,6 +168,7 @@ impl ReplicaGroup {
                 slot: field("slot", replica.slot)?,
                 revision: revision.number,
                 address: replica.address.into(),
+                stable_addresses: field("stable_addresses", replica.stable_addresses.clone())?,
                 desired: field("desired", replica.desired)?,
                 stop_timeout: replica.stop_timeout_ms.map(DurationMs),
                 is_watched: replica.is_watched,

@@ -7,6 +7,7 @@ use gantry_scheduler::{Disruptions, Request};
 use gantry_state::{Op, State};
 
 use crate::builder::PlanBuilder;
+use crate::claims::slot_addresses;
 use crate::plan::{NoAcks, ServicePlan, View};
 use crate::requirements::by_slot::ReplicasBySlot;
 use crate::requirements::desired::wanted;
@@ -48,6 +49,9 @@ pub fn reconcile_in_pass(
     // Replicas on removed nodes are first marked lost. The next plan replaces them.
     if placement_status::mark_lost(&mut builder) || fence::give_up_for_failover(&mut builder) {
         builder.requeue_at(view.now);
+        return builder.finish_plan();
+    }
+    if slot_addresses::update(&mut builder) {
         return builder.finish_plan();
     }
     if replica_adoption::release_unselected(&mut builder) || replica_adoption::adopt_replicas(&mut builder) {

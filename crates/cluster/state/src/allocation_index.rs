@@ -18,7 +18,7 @@ use crate::frontends::{Claimant, Frontend, Source, set};
 /// Something that is claimed exclusively.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Claim {
-    /// A virtual IP or a floating address.
+    /// A virtual IP, the address of a slot, or a floating address.
     Address(IpAddr),
     /// A port on all nodes; frontends that bind it to different addresses share it.
     Port(Protocol, u16),
@@ -90,9 +90,14 @@ fn vips(claimant: Claimant<'_>) -> impl Iterator<Item = IpAddr> + '_ {
         .into_iter()
         .flat_map(|frontend| frontend.networks.values());
     let floating = claimant.frontend().and_then(|frontend| frontend.floating_address);
+    let slots = match claimant.source {
+        Source::Service(service) => service.metadata.slot_addresses.as_slice(),
+        Source::Frontend(_) | Source::Route(_) | Source::Gateway(_) => &[],
+    };
     networks
         .flat_map(|attachment| [attachment.vip.map(IpAddr::V4), attachment.vip_ipv6.map(IpAddr::V6)])
         .flatten()
+        .chain(slots.iter().map(|slot| IpAddr::V4(slot.address)))
         .chain(floating.map(IpAddr::V4))
 }
 

@@ -53,6 +53,7 @@ pub mod signal;
 mod slot;
 mod small_map;
 pub mod spec;
+pub mod stable_address;
 pub mod system_ports;
 mod text_serde;
 pub mod token_bucket;

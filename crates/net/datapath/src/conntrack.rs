@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use gantry_model::net::Ipv4Net;
-use gantry_netplan::{StaleFlows, unmapped_ipv4};
+use gantry_netplan::{StaleFlows, as_ipv4};
 use netlink_packet_netfilter::conntrack::{
     ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Protocol, Status, Tuple,
 };
@@ -43,7 +43,7 @@ impl RemovedEndpoints {
     }
 }
 
-/// Deletes the UDP entries whose reply source is a removed endpoint. Returns the other addresses in `subnets`, those
+/// Deletes the UDP entries whose reply source is a removed endpoint, or that hide one behind a stable address. Returns the other addresses in `subnets`, those
 /// of the replicas, that have UDP entries. TCP is left to [`delete_unreplied`], which runs slightly later because a just-removed endpoint may be
 /// about to reply to new connections.
 pub(crate) async fn delete_udp(
@@ -53,16 +53,24 @@ pub(crate) async fn delete_udp(
 ) -> Result<BTreeSet<Ipv4Addr>, NetworkError> {
     run_blocking(netfilter, move |socket| {
         let mut others = BTreeSet::new();
+        let is_in_subnet = |address| subnets.iter().any(|subnet| subnet.contains(address));
         let found = dump(socket, |entry| {
             let Some(source) = entry.reply_ipv4().filter(|_| entry.protocol == Protocol::Udp) else {
                 return false;
             };
-            let is_replica = subnets.iter().any(|subnet| subnet.contains(source));
+            let is_replica = is_in_subnet(source);
+            let hidden = entry
+                .hidden_source
+                .and_then(as_ipv4)
+                .filter(|client| is_replica && is_in_subnet(*client));
+            if hidden.is_some_and(|client| removed.contains(client)) {
+                return true;
+            }
             if removed.contains(source) {
                 // Machines outside the cluster may use addresses of a pool.
                 return is_replica || entry.destination.ip() != entry.reply_source;
             }
-            others.extend(is_replica.then_some(source));
+            others.extend(is_replica.then_some(source).into_iter().chain(hidden));
             false
         })?;
         found.iter().try_for_each(|original| delete(socket, original))?;
@@ -194,16 +202,15 @@ struct Entry {
     /// The destination before any translation.
     destination: SocketAddr,
     reply_source: IpAddr,
+    /// The source, if it is translated.
+    hidden_source: Option<IpAddr>,
     is_replied: bool,
 }
 
 impl Entry {
     /// Returns the source of the replies, if it can be a replica. For an IPv6 connection, that is the replica's IPv4 address.
     fn reply_ipv4(&self) -> Option<Ipv4Addr> {
-        match self.reply_source {
-            IpAddr::V4(source) => Some(source),
-            IpAddr::V6(source) => unmapped_ipv4(source),
-        }
+        as_ipv4(self.reply_source)
     }
 }
 
@@ -227,6 +234,7 @@ fn dump(socket: &Socket, mut is_wanted: impl FnMut(&Entry) -> bool) -> io::Resul
             protocol: forward.protocol,
             destination: forward.destination,
             reply_source: reply.source,
+            hidden_source: (forward.source != reply.destination.ip()).then_some(forward.source),
             is_replied,
         });
         if entry.is_some_and(|entry| is_wanted(&entry)) {

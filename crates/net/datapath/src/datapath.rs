@@ -14,11 +14,11 @@ use arc_swap::ArcSwapOption;
 use gantry_model::ReplicaId;
 use gantry_model::net::Ipv4Net;
 use gantry_netplan::{
-    Change, Gateway, Plan, StaleFlows, Transaction, Warning, diff, mapped_ipv6, render_allow_lists, render_commands,
-    render_flows, render_ipv6, render_known_clients, render_nft,
+    Change, Gateway, Plan, ReplicaInterface, StaleFlows, Transaction, Warning, diff, mapped_ipv6, render_allow_lists,
+    render_commands, render_flows, render_ipv6, render_known_clients, render_nft,
 };
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex, Notify, RwLock, watch};
+use tokio::sync::{Mutex, RwLock, watch};
 use tokio::time::timeout;
 
 use crate::config::Config;
@@ -93,8 +93,8 @@ pub struct NodeDatapath {
     /// Deletes unreplied connections shortly after their endpoint is removed.
     conntrack_cleaner: ConntrackCleaner,
     spare_namespaces: SpareNamespaces,
-    /// Notified after each applied plan.
-    plan_applied: Notify,
+    /// The last plan that was applied. Unlike `applied`, it can be read during the next apply.
+    last_plan: watch::Sender<Option<Arc<Plan>>>,
     /// Write-locked while all replica links are checked, so that none is partially created.
     replicas: RwLock<()>,
 }
@@ -142,7 +142,7 @@ impl NodeDatapath {
             tunnels: Tunnels::start(&names, watch.link_notifier()),
             watch,
             netfilter,
-            plan_applied: Notify::new(),
+            last_plan: watch::Sender::new(None),
             replicas: RwLock::new(()),
             names,
         })
@@ -227,11 +227,11 @@ impl NodeDatapath {
         self.set_floating(plan);
         let plan = Arc::new(plan.clone());
         self.prober.set_plan(Arc::clone(&plan));
+        self.last_plan.send_replace(Some(Arc::clone(&plan)));
         *applied = Some(AppliedPlan {
             plan,
             report: report.clone(),
         });
-        self.plan_applied.notify_waiters();
         Ok(report)
     }
 
@@ -261,6 +261,7 @@ impl NodeDatapath {
                 self.demand.prepare(&self.watch, &plan.demand).await;
                 self.demand.commit(&plan.demand);
                 self.set_floating(plan);
+                self.last_plan.send_replace(Some(Arc::new(plan.clone())));
                 self.anchor.restore(&self.watch, plan, None).await;
                 return Ok(Report::default());
             }
@@ -375,14 +376,14 @@ impl NodeDatapath {
         };
         let mut restored = Vec::new();
         for replica in self.names.replicas()? {
-            let Some(address) = plan.replicas.get(&replica) else {
+            let Some(interface) = plan.interface(replica) else {
                 continue;
             };
-            let ipv6 = plan.replicas_ipv6.contains(&replica);
-            let link = entries.link_to(&self.names.replica_link(replica), *address);
-            let is_connected = link.is_some() && (!ipv6 || ipv6_routes.get(&mapped_ipv6(*address)) == link.as_ref());
+            let link = entries.link_to(&self.names.replica_link(replica), interface.address);
+            let ipv6_link = ipv6_routes.get(&mapped_ipv6(interface.address));
+            let is_connected = link.is_some() && (!interface.ipv6 || ipv6_link == link.as_ref());
             if !is_connected && namespace::exists(&self.names.namespace(replica)) {
-                self.attach_at(&link_settings, replica, (*address, ipv6)).await?;
+                self.attach_at(&link_settings, replica, &interface).await?;
                 restored.push(format!("link of replica {replica}"));
             }
         }
@@ -467,7 +468,7 @@ impl NodeDatapath {
         if !has_other_pools && plan.replicas_ipv6.is_subset(&before.replicas_ipv6) {
             return Ok(());
         }
-        for (replica, address) in &plan.replicas {
+        for replica in plan.replicas.keys() {
             let ipv6 = plan.replicas_ipv6.contains(replica);
             let is_outdated = has_other_pools || (ipv6 && !before.replicas_ipv6.contains(replica));
             if !is_outdated || !before.replicas.contains_key(replica) {
@@ -475,8 +476,10 @@ impl NodeDatapath {
             }
             let link_settings = self.link_settings.load_full().ok_or(NetworkError::NotApplied)?;
             let _exclusive = self.replicas.write().await;
-            if namespace::exists(&self.names.namespace(*replica)) {
-                self.attach_at(&link_settings, *replica, (*address, ipv6)).await?;
+            if let Some(interface) = plan.interface(*replica)
+                && namespace::exists(&self.names.namespace(*replica))
+            {
+                self.attach_at(&link_settings, *replica, &interface).await?;
             }
         }
         Ok(())
@@ -644,45 +647,43 @@ impl NodeDatapath {
     pub async fn attach(&self, replica: ReplicaId, address: Ipv4Addr) -> Result<PathBuf, NetworkError> {
         let planned = timeout(PLAN_WAIT_TIMEOUT, self.wait_until_planned(replica, address)).await;
         let link_settings = self.link_settings.load_full().ok_or(NetworkError::NotApplied)?;
-        let ipv6 = planned.unwrap_or_else(|_| {
-            tracing::warn!(%replica, "attaching replica before the rules that allow its traffic are applied");
-            false
-        });
+        let path = self.names.namespace(replica);
+        let interface = match planned {
+            Ok(Some(interface)) => interface,
+            // A guess must not replace the addresses that a previous agent has set.
+            _ if namespace::exists(&path) => return Ok(path),
+            _ => {
+                tracing::warn!(%replica, "attaching replica before the rules that allow its traffic are applied");
+                ReplicaInterface::plain(address)
+            }
+        };
         let _shared = self.replicas.read().await;
-        self.attach_at(&link_settings, replica, (address, ipv6)).await
+        self.attach_at(&link_settings, replica, &interface).await
     }
 
-    /// Waits until the rules include the replica, whose packets are dropped until then. Returns whether the replica has
-    /// IPv6.
-    async fn wait_until_planned(&self, replica: ReplicaId, address: Ipv4Addr) -> bool {
-        loop {
-            let mut plan_applied = std::pin::pin!(self.plan_applied.notified());
-            plan_applied.as_mut().enable();
-            let applied = self.applied.lock().await;
-            let plan = applied.as_ref().map(|applied| &applied.plan);
-            if let Some(plan) = plan
-                && plan.replicas.get(&replica) == Some(&address)
-            {
-                return plan.replicas_ipv6.contains(&replica);
-            }
-            drop(applied);
-            plan_applied.await;
-        }
+    /// Waits until the rules include the replica, whose packets are dropped until then, and returns its interface.
+    async fn wait_until_planned(&self, replica: ReplicaId, address: Ipv4Addr) -> Option<ReplicaInterface> {
+        let has_replica = |plan: &Arc<Plan>| plan.replicas.get(&replica) == Some(&address);
+        let mut plans = self.last_plan.subscribe();
+        let plan = plans
+            .wait_for(|plan| plan.as_ref().is_some_and(has_replica))
+            .await
+            .ok()?;
+        plan.as_ref()?.interface(replica)
     }
 
     async fn attach_at(
         &self,
         link_settings: &LinkSettings,
         replica: ReplicaId,
-        (address, ipv6): (Ipv4Addr, bool),
+        interface: &ReplicaInterface,
     ) -> Result<PathBuf, NetworkError> {
         let path = self.names.namespace(replica);
         let endpoint = Endpoint {
             name: &self.names.replica_link(replica),
-            address,
+            interface,
             gateway: link_settings.gateway,
             mtu: link_settings.mtu,
-            ipv6,
             pools: &link_settings.pools,
         };
         let inside = self.spare_namespaces.open_or_take(&path).await?;
@@ -753,6 +754,7 @@ impl NodeDatapath {
     pub async fn teardown(&self) -> Result<(), NetworkError> {
         let mut applied = self.applied.lock().await;
         *applied = None;
+        self.last_plan.send_replace(None);
         self.link_settings.store(None);
         self.demand.stop().await;
         self.prober.teardown(&self.links).await?;

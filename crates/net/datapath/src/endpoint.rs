@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
-use gantry_model::ReplicaId;
 use gantry_model::net::Ipv4Net;
-use gantry_netplan::Gateway;
+use gantry_model::{ReplicaId, pools};
+use gantry_netplan::{DOCKER_DNS_ADDRESS, Gateway, ReplicaInterface};
 use nix::errno::Errno;
 use rtnetlink::packet_route::address::AddressFlags;
 
@@ -20,19 +20,17 @@ use crate::links::{Link, Links, REPLICA_LINKS, Veth, mac_of};
 use crate::namespace::Namespace;
 use crate::node::Names;
 use crate::routes::Target;
-use crate::{NetworkError, ipv6, namespace, node, sysctl};
+use crate::{NetworkError, ipv6, namespace, node, stable_addresses, sysctl};
 
 /// The network configuration of a namespace.
 pub(crate) struct Endpoint<'a> {
     /// Name of the host end of the veth pair.
     pub(crate) name: &'a str,
-    /// The container's address.
-    pub(crate) address: Ipv4Addr,
+    /// The container's addresses.
+    pub(crate) interface: &'a ReplicaInterface,
     /// The node's address as seen from the namespace.
     pub(crate) gateway: Gateway,
     pub(crate) mtu: u32,
-    /// Whether the endpoint is dual-stack.
-    pub(crate) ipv6: bool,
     /// Ranges that are routed through this link, regardless of the default route.
     pub(crate) pools: &'a [Ipv4Net],
 }
@@ -80,7 +78,8 @@ pub(crate) async fn attach_namespace(
     inside: &Namespace,
     endpoint: &Endpoint<'_>,
 ) -> Result<(), NetworkError> {
-    let address = endpoint.address;
+    let interface = endpoint.interface;
+    let address = interface.address;
     let gateway = endpoint.gateway;
     let known = match inside.is_fresh {
         true => None,
@@ -101,16 +100,17 @@ pub(crate) async fn attach_namespace(
         links.add_veth(&veth).await?;
     }
     // Before the link has a carrier. It would get a link-local address, whose removal makes the kernel scan the conntrack table.
-    if !endpoint.ipv6 {
+    if !interface.ipv6 {
         sysctl::set_if_present(&format!("ipv6/conf/{}/disable_ipv6", endpoint.name), "1")?;
     }
     let inner = configure_inside(&inside.links, &inner, endpoint).await?;
+    stable_addresses::translate(&inside.file, &inner.name, interface).await?;
     let mac = inner.mac.unwrap_or_else(|| mac_of(address));
     // The route is set last. It takes the address over from its previous owner, whose link may still exist.
     let link = links.existing(endpoint.name).await?;
     node::ensure_replica(links, &link, (address, mac), gateway.address).await?;
-    if endpoint.ipv6 {
-        ipv6::ensure_replica(links, (&inside.links, &inner), &link, (address, gateway)).await?;
+    if interface.ipv6 {
+        ipv6::ensure_replica(links, (&inside.links, &inner), &link, (interface, gateway)).await?;
     }
     Ok(())
 }
@@ -151,27 +151,26 @@ async fn add_fresh(links: &Links, veth: &Veth<'_>) -> Result<(), NetworkError> {
 
 /// Returns the container end of the veth pair.
 async fn configure_inside(inside: &Links, inner: &InnerLink, endpoint: &Endpoint<'_>) -> Result<Link, NetworkError> {
-    let address = endpoint.address;
     let gateway = endpoint.gateway;
     let loopback = inside.existing("lo").await?;
     inside.set_up(&loopback).await?;
     let link = inside.existing(REPLICA_LINKS[inner.index]).await?;
     inside.set_up(&link).await?;
-    let prefix = gateway.subnet.prefix();
-    // An address outside the pools is a static one.
-    let is_kept = |found: Ipv4Addr, length: u8| {
-        (found, length) == (address, prefix)
-            || (found != address && !endpoint.pools.iter().any(|pool| pool.contains(found)))
-    };
-    if !inside.retain_addresses(&link, &is_kept).await?.contains(&address) {
-        // Suppress the subnet route, because the link only reaches the gateway.
-        inside
-            .add_address(&link, address, prefix, AddressFlags::Noprefixroute)
-            .await?;
-    }
+    let address = ensure_addresses(inside, &link, endpoint).await?;
     inside.set_neighbor(&link, gateway.address).await?;
     let next_hop = Ipv4Net::new(gateway.address, 32);
     inside.set_route(next_hop, Target::Link(link.index, address)).await?;
+    for stable in endpoint.interface.stable_addresses.iter().skip(1) {
+        if let Some(subnet) = stable.subnet {
+            let target = Target::Tunnel(link.index, gateway.address, stable.address);
+            inside.set_route(subnet, target).await?;
+        }
+    }
+    if endpoint.interface.has_docker_dns {
+        inside
+            .route_loopback_address(DOCKER_DNS_ADDRESS, &link, gateway.address)
+            .await?;
+    }
     if let Some((index, other)) = &inner.other {
         for pool in endpoint.pools {
             let target = Target::Via(IpAddr::V4(gateway.address));
@@ -184,6 +183,32 @@ async fn configure_inside(inside: &Links, inner: &InnerLink, endpoint: &Endpoint
     }
     inside.set_default_route(gateway.address, inner.index).await?;
     Ok(link)
+}
+
+/// Gives the container's end of the veth pair its IPv4 addresses, and returns the first.
+async fn ensure_addresses(inside: &Links, link: &Link, endpoint: &Endpoint<'_>) -> Result<Ipv4Addr, NetworkError> {
+    let pool_of = |address| pools::containing(endpoint.pools, address);
+    let mut wanted = Vec::new();
+    for stable in &endpoint.interface.stable_addresses {
+        let network = stable.subnet.or_else(|| pool_of(stable.address));
+        wanted.push((stable.address, network.map_or(32, Ipv4Net::prefix)));
+    }
+    if wanted.is_empty() {
+        wanted.push((endpoint.interface.address, endpoint.gateway.subnet.prefix()));
+    }
+    let is_kept = |found: Ipv4Addr, length: u8| match wanted.iter().find(|(address, _)| *address == found) {
+        Some((_, prefix)) => length == *prefix,
+        // An address outside the pools is a static one of a standalone container.
+        None => pool_of(found).is_none(),
+    };
+    let present = inside.retain_addresses(link, &is_kept).await?;
+    for (address, prefix) in wanted.iter().filter(|(address, _)| !present.contains(address)) {
+        // Suppress the subnet route, because the link only reaches the gateway.
+        inside
+            .add_address(link, *address, *prefix, AddressFlags::Noprefixroute)
+            .await?;
+    }
+    Ok(wanted[0].0)
 }
 
 /// Makes the namespace at `from` the replica's namespace. Call this before attaching.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use gantry_model::net::Ipv4Net;
-use gantry_netplan::{Gateway, Plan, TunnelEnd, mapped_ipv6, mapped_ipv6_net, unmapped_ipv4};
+use gantry_netplan::{Gateway, Plan, ReplicaInterface, TunnelEnd, mapped_ipv6, mapped_ipv6_net, unmapped_ipv4};
 use nix::errno::Errno;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags};
@@ -19,7 +19,7 @@ use rtnetlink::packet_route::route::{
 use crate::error::{NetlinkContext, errno};
 use crate::links::{Link, Links, mac_of};
 use crate::routes::{output_link, route_mtu, with_mtu};
-use crate::{NetworkError, sysctl};
+use crate::{NetworkError, stable_addresses, sysctl};
 
 /// Route protocol of Gantry's IPv6 routes. Only their deletion is watched.
 pub(crate) const PROTOCOL: RouteProtocol = RouteProtocol::Other(106);
@@ -62,8 +62,9 @@ pub(crate) async fn ensure_replica(
     links: &Links,
     (inside, inner): (&Links, &Link),
     outer: &Link,
-    (address, gateway): (Ipv4Addr, Gateway),
+    (interface, gateway): (&ReplicaInterface, Gateway),
 ) -> Result<(), NetworkError> {
+    let address = interface.address;
     let gateway = gateway.address;
     enable(&outer.name)?;
     let mac = inner.mac.unwrap_or_else(|| mac_of(address));
@@ -72,7 +73,10 @@ pub(crate) async fn ensure_replica(
     links
         .set_ipv6_route(to_replica.pref_source(mapped_ipv6(gateway)).build())
         .await?;
-    inside.add_mapped_address(inner, address).await?;
+    let addresses = stable_addresses::ipv6_addresses(interface);
+    for address in &addresses {
+        inside.add_ipv6_address(inner, *address).await?;
+    }
     inside
         .set_neighbor_at(inner, mapped_ipv6(gateway).into(), mac_of(gateway))
         .await?;
@@ -81,6 +85,7 @@ pub(crate) async fn ensure_replica(
     let default_route = RouteMessageBuilder::<Ipv6Addr>::new()
         .protocol(PROTOCOL)
         .output_interface(inner.index)
+        .pref_source(addresses[0])
         .gateway(mapped_ipv6(gateway));
     inside.set_ipv6_route(default_route.build()).await
 }
@@ -140,9 +145,13 @@ pub(crate) fn enable(link: &str) -> Result<(), NetworkError> {
 }
 
 impl Links {
-    /// Adds the mapped IPv6 address of `address`. Skips duplicate address detection, because the address is unique.
+    /// Adds the mapped IPv6 address of `address`.
     pub(crate) async fn add_mapped_address(&self, link: &Link, address: Ipv4Addr) -> Result<(), NetworkError> {
-        let address = mapped_ipv6(address);
+        self.add_ipv6_address(link, mapped_ipv6(address)).await
+    }
+
+    /// Adds an address. Skips duplicate address detection, because the address is unique on its link.
+    async fn add_ipv6_address(&self, link: &Link, address: Ipv6Addr) -> Result<(), NetworkError> {
         let mut request = self.handle.address().add(link.index, IpAddr::V6(address), 128);
         let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
         request.message_mut().attributes.push(AddressAttribute::Flags(flags));

@@ -51,6 +51,7 @@ mod routes;
 mod set_counters;
 mod sockets;
 mod spare_namespaces;
+mod stable_addresses;
 mod sysctl;
 mod tcp_endpoints;
 mod tunnel;

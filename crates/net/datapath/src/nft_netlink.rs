@@ -5,7 +5,7 @@
 //! service's replica count changes.
 //!
 //! **Invariant:** the resulting ruleset equals what `nft` would produce from the same commands.
-//! Out of scope: maps, sets of anything but IPv4 addresses, changes to many elements, and the rules in nft syntax that [`isolation`] does
+//! Out of scope: new sets and maps of anything but IPv4 addresses, changes to many elements, and the rules in nft syntax that [`isolation`] does
 //! not know. `nft` handles those.
 
 mod isolation;
@@ -55,6 +55,7 @@ const NETWORK_HEADER: u32 = 1;
 const TRANSPORT_HEADER: u32 = 2;
 const RANDOM: u32 = 1;
 const DESTINATION: u32 = 1;
+const SET_IS_MAP: u32 = 8;
 const GOTO: i32 = -4;
 /// The first of the 16 four-byte registers.
 const FIRST_REGISTER: u32 = 8;
@@ -62,6 +63,9 @@ const FIRST_REGISTER: u32 = 8;
 const LINK_LENGTH: u32 = 4;
 /// The number by which `nft` recognizes `ipv4_addr` (`TYPE_IPADDR` in its datatype.h).
 const IPV4_ADDRESS_TYPE: u32 = 7;
+// The types of a set's user data (libnftnl's udata.h).
+const KEY_BYTE_ORDER: u8 = 0;
+const VALUE_BYTE_ORDER: u8 = 1;
 
 /// The kernel's number for a table family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -268,7 +272,18 @@ impl Batch<'_> {
             Command::AddSet(name, SetKind::Keys("ipv4_addr")) if self.family == Family::Ipv4 => {
                 let set = table.text(2, name).number(4, IPV4_ADDRESS_TYPE).number(5, 4);
                 // The kernel requires an ID, although the other messages refer to the set by its name.
-                self.message(SET_NEW, CREATE, &set.number(10, 1).bytes(13, &big_endian_keys()));
+                self.message(
+                    SET_NEW,
+                    CREATE,
+                    &set.number(10, 1).bytes(13, &big_endian(KEY_BYTE_ORDER)),
+                );
+            }
+            Command::AddSet(name, SetKind::Addresses) if self.family == Family::Ipv4 => {
+                let map = table.text(2, name).number(3, SET_IS_MAP);
+                let map = map.number(4, IPV4_ADDRESS_TYPE).number(5, 4);
+                let map = map.number(6, IPV4_ADDRESS_TYPE).number(7, 4);
+                let byte_order = [big_endian(KEY_BYTE_ORDER), big_endian(VALUE_BYTE_ORDER)].concat();
+                self.message(SET_NEW, CREATE, &map.number(10, 1).bytes(13, &byte_order));
             }
             Command::DeleteSet(name) => self.message(SET_DELETE, 0, &table.text(2, name)),
             Command::AddChain(_, Some(_)) | Command::AddSet(..) => return None,
@@ -366,8 +381,10 @@ impl Batch<'_> {
     }
 
     fn element(&self, key: Key, chain: Option<&str>) -> Attributes {
-        let key = Attributes::default().bytes(1, &self.key(key));
-        let element = Attributes::default().nest(1, &key);
+        let element = Attributes::default().nest(1, &Attributes::default().bytes(1, &self.key(key)));
+        if let Key::Mapping(_, value) = key {
+            return element.nest(2, &Attributes::default().bytes(1, &self.address(value)));
+        }
         let Some(chain) = chain else { return element };
         let verdict = Attributes::default().bytes(1, &GOTO.to_be_bytes()).text(2, chain);
         element.nest(2, &Attributes::default().nest(2, &verdict))
@@ -380,7 +397,7 @@ impl Batch<'_> {
             [number(protocol), 0, 0, 0, high, low, 0, 0]
         };
         match key {
-            Key::Address(address) => self.address(IpAddr::V4(address)),
+            Key::Address(address) | Key::Mapping(address, _) => self.address(IpAddr::V4(address)),
             Key::Ipv6(address) => self.address(IpAddr::V6(address)),
             Key::Port(protocol, number) => port(protocol, number).to_vec(),
             Key::AddressPort(address, protocol, number) => {
@@ -427,9 +444,9 @@ impl Batch<'_> {
     }
 }
 
-/// Returns the user data in which `nft` records that the keys of a set are in network byte order: a type, a length and a value.
-fn big_endian_keys() -> Vec<u8> {
-    [&[0, 4][..], &2_u32.to_ne_bytes()].concat()
+/// Returns the user data in which `nft` records that the keys or values of a set are in network byte order: a type, a length and a value.
+fn big_endian(kind: u8) -> Vec<u8> {
+    [&[kind, 4][..], &2_u32.to_ne_bytes()].concat()
 }
 
 /// Returns the IP protocol number.

@@ -9,7 +9,9 @@ use futures::TryStreamExt;
 use gantry_model::net::Ipv4Net;
 use gantry_model::pools::ROUTED_NETWORKS_MAX;
 use nix::errno::Errno;
+use rtnetlink::LinkUnspec;
 use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_route::link::{AfSpecInet, AfSpecUnspec, InetDevConf, LinkAttribute};
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteScope, RouteType, RouteVia,
 };
@@ -25,6 +27,8 @@ const ROUTED_PREFIX_MIN: u8 = 8;
 /// Routing table for replies through a replica's first link; the second link uses the next number. In a dedicated
 /// namespace any number works except 253 to 255 (linux/rtnetlink.h).
 const FIRST_TABLE: u32 = 100;
+/// The table that has the route for 127.0.0.0/8, and is searched first (`RT_TABLE_LOCAL`, linux/rtnetlink.h).
+const LOCAL_TABLE: u32 = 255;
 
 /// The path MTU in bytes to each subnet whose path MTU is below its link's MTU.
 pub(crate) type PathMtus = BTreeMap<Ipv4Net, u32>;
@@ -36,7 +40,7 @@ pub(crate) enum Target {
     Via(IpAddr),
     /// Directly out of a link, with this source address.
     Link(u32, Ipv4Addr),
-    /// Out of the VXLAN link to a remote gateway, with this source address.
+    /// Out of a link, such as the VXLAN link, to a gateway that needs no route of its own, with this source address.
     Tunnel(u32, Ipv4Addr, Ipv4Addr),
     /// Unreachable. Used for unassigned addresses in Gantry's pools.
     Unreachable,
@@ -103,6 +107,34 @@ impl Links {
         let metric = u32::try_from(link).unwrap_or(u32::MAX);
         self.set_default(gateway, RouteHeader::RT_TABLE_MAIN.into(), metric)
             .await
+    }
+
+    /// Routes one address of 127.0.0.0/8 to a replica's gateway. Unlike a socket or a translation in the namespace, a route needs no
+    /// process, no connection tracking and no port.
+    pub(crate) async fn route_loopback_address(
+        &self,
+        address: Ipv4Addr,
+        link: &Link,
+        gateway: Ipv4Addr,
+    ) -> Result<(), NetworkError> {
+        // The replies come from that address. The node forwards no packet for a loopback address to the link.
+        let mut settings = InetDevConf::default();
+        settings.route_localnet = 1;
+        let settings = AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(settings)]);
+        let message = LinkUnspec::new_with_index(link.index)
+            .append_extra_attribute(LinkAttribute::AfSpecUnspec(vec![settings]))
+            .build();
+        let changed = self.handle.link().change(message).execute().await;
+        changed.context(|| format!("allow loopback addresses on {}", link.name))?;
+        let route = RouteMessageBuilder::<Ipv4Addr>::new()
+            .destination_prefix(address, 32)
+            .protocol(self.protocol)
+            .table_id(LOCAL_TABLE)
+            .output_interface(link.index)
+            .gateway(gateway)
+            .onlink();
+        let added = self.handle.route().add(route.build()).replace().execute().await;
+        added.context(|| format!("add the route to {address}"))
     }
 
     /// Routes all packets from `source` through `gateway`.

@@ -155,7 +155,7 @@ impl MatchKey {
             Key::Port(..) => Some(Self::Port),
             Key::AddressPort(..) => Some(Self::AddressPort),
             Key::LinkPort(..) => Some(Self::LinkPort),
-            Key::Pair(..) => None,
+            Key::Pair(..) | Key::Mapping(..) => None,
         }
     }
 }
@@ -190,6 +190,17 @@ impl fmt::Display for Target {
 }
 
 impl LbEntry {
+    /// Creates an entry that sends every port to a random one of the sorted `targets`.
+    pub(crate) const fn plain(targets: Vec<Ipv4Addr>) -> Self {
+        Self {
+            sticky: false,
+            targets,
+            port: None,
+            port_overrides: BTreeMap::new(),
+            own_chain: None,
+        }
+    }
+
     const fn algorithm(&self) -> LbAlgorithm {
         match self.targets.len() {
             count if count > 1 && self.sticky => LbAlgorithm::SourceHash,
@@ -261,6 +272,11 @@ impl LbTable {
     /// Iterates over all target addresses, sorted.
     pub fn targets(&self) -> impl Iterator<Item = Ipv4Addr> + '_ {
         self.targets.keys().copied()
+    }
+
+    /// Returns whether any entry leads to the address.
+    pub(crate) fn has_target(&self, address: Ipv4Addr) -> bool {
+        self.targets.contains_key(&address)
     }
 
     /// Inserts or replaces an entry.

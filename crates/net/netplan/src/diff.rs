@@ -7,9 +7,10 @@ use gantry_model::net::Ipv4Net;
 
 use crate::isolation::ISOLATION_CHAIN;
 use crate::policy::{PEER_SET, POLICY_CHAIN};
+use crate::stable::SOURCES_MAP;
 use crate::table::MEMBERS_SET;
 use crate::traffic::TRAFFIC_PREFIX;
-use crate::{Command, MatchKey, Plan, Rule, SetKind, StaleFlows};
+use crate::{Command, Key, MatchKey, Plan, Rule, SetKind, StaleFlows};
 
 /// The changes that turn one plan into another.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -25,7 +26,7 @@ pub struct Change {
     pub commands: Vec<Command>,
     /// Changes of the IPv6 ruleset.
     pub commands_ipv6: Vec<Command>,
-    /// Addresses that no longer receive new connections.
+    /// Addresses that no longer receive new connections, or no longer stand behind a stable source address.
     pub endpoints_removed: BTreeSet<Ipv4Addr>,
     /// UDP conntrack entries to delete once the rules are committed.
     pub stale_flows: StaleFlows,
@@ -72,7 +73,14 @@ pub struct Transaction {
 /// Splits commands into new chains and sets of networks and of network and traffic policies, and the rest. A new table is not split, because its
 /// policies need the rest.
 fn split_new_policies(commands: &[Command]) -> (Vec<Command>, Vec<Command>) {
-    const PREFIXES: [&str; 5] = [ISOLATION_CHAIN, MEMBERS_SET, POLICY_CHAIN, PEER_SET, TRAFFIC_PREFIX];
+    const PREFIXES: [&str; 6] = [
+        ISOLATION_CHAIN,
+        MEMBERS_SET,
+        SOURCES_MAP,
+        POLICY_CHAIN,
+        PEER_SET,
+        TRAFFIC_PREFIX,
+    ];
     let mut new_names: BTreeSet<&str> = BTreeSet::new();
     for command in commands {
         match command {
@@ -131,18 +139,32 @@ pub fn diff(old: &Plan, new: &Plan) -> Change {
         || old.kernel_wireguard != new.kernel_wireguard
         || old.fixed != new.fixed
         || old.has_ipv6() != new.has_ipv6();
+    let commands = new.ruleset.commands_from(&old.ruleset);
+    let lb_table = &new.ruleset.lb_table;
+    let former_sources = removed_sources(&commands).filter(|address| !lb_table.has_target(*address));
+    let former_targets = lb_table.removed_targets_since(&old.ruleset.lb_table);
+    let endpoints_removed = former_targets.chain(former_sources).collect();
     Change {
         links,
         routes_set: changed_routes.map(|(subnet, via)| (*subnet, *via)).collect(),
         routes_removed: removed_routes.copied().collect(),
-        commands: new.ruleset.commands_from(&old.ruleset),
+        commands,
         commands_ipv6: new.ruleset_ipv6.commands_from(&old.ruleset_ipv6),
-        endpoints_removed: new
-            .ruleset
-            .lb_table
-            .removed_targets_since(&old.ruleset.lb_table)
-            .collect(),
+        endpoints_removed,
         stale_flows: StaleFlows::between(old, new),
         zone: old.zone != new.zone,
     }
+}
+
+/// Iterates over the replicas that the commands remove from the maps of stable sources. A peer that keeps answering the UDP flow of such a
+/// replica would never reach its successor.
+fn removed_sources(commands: &[Command]) -> impl Iterator<Item = Ipv4Addr> + '_ {
+    let keys = commands.iter().flat_map(|command| match command {
+        Command::DeleteElements(_, keys) => keys.as_slice(),
+        _ => &[],
+    });
+    keys.filter_map(|key| match key {
+        Key::Mapping(routed, _) => Some(*routed),
+        _ => None,
+    })
 }

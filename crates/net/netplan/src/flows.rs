@@ -48,7 +48,7 @@ const UDP_IDLE: u32 = 21_600;
 /// The timeouts that a UDP flow to a replica can have, ascending: of a short exchange, of a stream without this table, and with it.
 pub const UDP_TIMEOUTS_S: [u32; 3] = [30, 120, UDP_IDLE];
 
-/// Name of the set of replicas that have UDP flows. Elements last as long as the conntrack entries can.
+/// Name of the set of replicas that have UDP flows, as targets or behind a stable source address. Elements last as long as the conntrack entries can.
 pub const UDP_ENDPOINTS_SET: &str = "udp_endpoints";
 
 /// Name of the set of addresses that were recently sent a SYN: endpoints by this node's load balancer, and its own replicas by anyone.
@@ -84,10 +84,12 @@ pub fn render_flows(plan: &Plan, table: &str) -> String {
          add ct timeout ip {table} long {{ protocol udp; l3proto ip; policy = {{ unreplied : 30, replied : {UDP_IDLE} }}; }}\n\
          add chain ip {table} post {{ type filter hook postrouting priority 110; policy accept; }}\n\
          add rule ip {table} post ct state new ct status & snat == 0 meta l4proto tcp ip daddr {replicas} ct timeout set \"brief\"\n\
-         add rule ip {table} post ct state new ct status snat meta l4proto tcp ip daddr {replicas} ct timeout set \"hidden\"\n\
+         add rule ip {table} post ct state new ct status snat meta l4proto tcp ip daddr {replicas} fib saddr type local ct timeout set \"hidden\"\n\
+         add rule ip {table} post ct state new ct status snat meta l4proto tcp ip daddr {subnet} fib saddr type != local ct timeout set \"brief\"\n\
          add rule ip {table} post ct state new ct status dnat meta l4proto udp ip daddr {replicas} ct timeout set \"long\"\n\
          add set ip {table} {UDP_ENDPOINTS_SET} {{ type ipv4_addr; size 65535; flags dynamic,timeout; timeout {UDP_IDLE}s; }}\n\
          add rule ip {table} post ct direction original ct status dnat meta l4proto udp ip daddr {replicas} update @{UDP_ENDPOINTS_SET} {{ ip daddr }}\n\
+         add rule ip {table} post meta l4proto udp ct status snat ct original ip saddr {replicas} ct reply ip saddr {subnet} update @{UDP_ENDPOINTS_SET} {{ ct original ip saddr }}\n\
          add set ip {table} {TCP_ENDPOINTS_SET} {{ type ipv4_addr; flags dynamic,timeout; timeout {TCP_ENDPOINT_TIMEOUT_S}s; }}\n\
          add rule ip {table} post ct state new ct status dnat meta l4proto tcp update @{TCP_ENDPOINTS_SET} {{ ip daddr }}\n\
          add rule ip {table} post tcp flags & (syn | ack) == syn ip daddr {subnet} update @{TCP_ENDPOINTS_SET} {{ ip daddr }}\n\
@@ -128,6 +130,6 @@ fn render_counters(table: &str) -> String {
 pub fn flows_marker(plan: &Plan) -> String {
     let families = if plan.has_ipv6() { "both" } else { "ipv4" };
     let pools: Vec<String> = plan.replica_pools.iter().map(ToString::to_string).collect();
-    let name = format!("v11_{}_{}_{families}", pools.join("_"), plan.gateway.subnet);
+    let name = format!("v12_{}_{}_{families}", pools.join("_"), plan.gateway.subnet);
     name.replace(['.', '/'], "_")
 }

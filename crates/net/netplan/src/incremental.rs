@@ -59,6 +59,12 @@ impl NodeNetwork {
             let part = |network: &Self| network.part(&replicas, services.iter().copied()).plan();
             apply_diff(&mut plan, part(before), part(self))?;
             (plan.replicas, plan.replicas_ipv6) = self.addresses();
+            for (id, _, replica) in &changes {
+                match replica.filter(|replica| !replica.stable_addresses.is_empty()) {
+                    Some(replica) => plan.stable_addresses.insert(**id, replica.stable_addresses.clone()),
+                    None => plan.stable_addresses.remove(*id),
+                };
+            }
         }
         if let Some(network) = &mut plan.demand.network {
             *network = Arc::new(self.clone());
@@ -289,6 +295,7 @@ fn updated_services<'a>(
             members: new.members.clone(),
             hosts: new.hosts.clone(),
             demand: new.demand.clone(),
+            stable_replicas: new.stable_replicas.clone(),
             ..FrontendAssignment::clone(old)
         };
         // A host-mode port belongs to whichever service has a local replica.
@@ -323,6 +330,7 @@ fn apply_diff(plan: &mut Plan, old: Plan, new: Plan) -> Option<()> {
         address_ref_counts: AddressRefCounts::default(),
         replicas: BTreeMap::new(),
         replicas_ipv6: BTreeSet::new(),
+        stable_addresses: OrdMap::new(),
         demand: DemandPlan {
             network: None,
             ..part.demand
@@ -477,6 +485,8 @@ mod tests {
             one_off_of: None,
             floating: None,
             trial_split: None,
+            only_slot_address: None,
+            stable_replicas: Vec::new(),
             demand: None,
             hosts: Vec::new(),
         }
@@ -628,6 +638,7 @@ mod tests {
             network.subnet = "10.128.2.0/24".parse().expect("a network");
             for host in hosts {
                 let replica = LocalReplica {
+                    stable_addresses: Vec::new(),
                     dns: Vec::new(),
                     links: Default::default(),
                     address: Ipv4Addr::new(10, 128, 2, *host),
@@ -653,6 +664,7 @@ mod tests {
     #[test]
     fn replica_changes_are_incremental_without_a_network_policy() {
         let replica = |host: u8| LocalReplica {
+            stable_addresses: Vec::new(),
             dns: Vec::new(),
             links: Default::default(),
             address: Ipv4Addr::new(10, 128, 1, host),

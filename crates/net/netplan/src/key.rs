@@ -21,6 +21,8 @@ pub enum Key {
     LinkPort(LinkName, Protocol, u16),
     /// A source and a destination address.
     Pair(Ipv4Addr, Ipv4Addr),
+    /// An element of a [map of addresses](crate::SetKind::Addresses), with its value.
+    Mapping(Ipv4Addr, IpAddr),
 }
 
 impl fmt::Display for Key {
@@ -36,6 +38,7 @@ impl fmt::Display for Key {
                 write!(formatter, "\"{link}\" . {protocol} . {port}")
             }
             Self::Pair(source, destination) => write!(formatter, "{source} . {destination}"),
+            Self::Mapping(from, to) => write!(formatter, "{from} : {to}"),
         }
     }
 }

@@ -16,6 +16,7 @@ use gantry_model::net::Ipv4Net;
 use gantry_model::object::LABEL_ZONE;
 use gantry_model::resource::IsolatedNamespaces;
 use gantry_model::spec::{ContainerSpec, DnsPolicy, PortMode, PortSpec};
+use gantry_model::stable_address::StableAddress;
 use gantry_model::{Encryption, KeyEpoch, Name, NodeId, ReplicaId, ServiceId, TunnelKey};
 use imbl::OrdMap;
 
@@ -129,6 +130,8 @@ pub struct Gateway {
 pub struct LocalReplica {
     /// Its address.
     pub address: Ipv4Addr,
+    /// The addresses that its interface has in place of `address`.
+    pub stable_addresses: Vec<StableAddress>,
     /// Its namespace. On a shared network, names in this namespace take precedence.
     pub namespace: Name,
     /// Networks whose names it may resolve.
@@ -227,6 +230,7 @@ impl NodeNetwork {
         };
         let fresh = LocalReplica {
             address: attached.address,
+            stable_addresses: Vec::new(),
             namespace: namespace.clone(),
             networks: BTreeSet::new(),
             links: BTreeMap::new(),
@@ -294,6 +298,7 @@ impl From<&ReplicaAssignment> for LocalReplica {
         Self {
             dns: dns.unwrap_or_default(),
             address: replica.address,
+            stable_addresses: replica.stable_addresses.clone(),
             namespace: replica.namespace.clone(),
             networks: names.collect(),
             links: replica

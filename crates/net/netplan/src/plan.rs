@@ -7,7 +7,9 @@ use std::sync::Arc;
 use gantry_model::floating_pool::FloatingAddress;
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::Protocol;
+use gantry_model::stable_address::StableAddress;
 use gantry_model::{Encryption, KeyEpoch, ReplicaId, TunnelKey};
+use imbl::OrdMap;
 
 use crate::address_counts::AddressRefCounts;
 use crate::gateways::GATEWAY_PORTS;
@@ -44,6 +46,8 @@ pub struct Plan {
     pub floating: Vec<Arc<FloatingAddress>>,
     /// Addresses of the replicas that have a link on this node.
     pub replicas: BTreeMap<ReplicaId, Ipv4Addr>,
+    /// The stable addresses of those that have any.
+    pub(crate) stable_addresses: OrdMap<ReplicaId, Vec<StableAddress>>,
     /// Packet rules.
     pub ruleset: Ruleset,
     /// IPv6 packet rules, expressed in the corresponding IPv4 addresses. Empty if nothing has IPv6.
@@ -64,6 +68,32 @@ pub struct Plan {
     pub(crate) address_ref_counts: AddressRefCounts,
     /// The peers of the policies in `ruleset` and in `ruleset_ipv6`, also for incremental planning.
     pub(crate) policy_peers: Arc<[PeerSets; 2]>,
+}
+
+/// The addresses and routes in a replica's network namespace.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReplicaInterface {
+    /// The address that the node routes to it.
+    pub address: Ipv4Addr,
+    /// The addresses that its interface has in place of `address`.
+    pub stable_addresses: Vec<StableAddress>,
+    /// Whether it is dual-stack.
+    pub ipv6: bool,
+    /// Whether it reaches the node's DNS server at [`DOCKER_DNS_ADDRESS`](crate::DOCKER_DNS_ADDRESS).
+    pub has_docker_dns: bool,
+}
+
+impl ReplicaInterface {
+    /// Creates an interface that has only this IPv4 address.
+    #[must_use]
+    pub const fn plain(address: Ipv4Addr) -> Self {
+        Self {
+            address,
+            stable_addresses: Vec::new(),
+            ipv6: false,
+            has_docker_dns: false,
+        }
+    }
 }
 
 impl NodeNetwork {
@@ -99,6 +129,12 @@ impl NodeNetwork {
             floating: rules.floating,
             routes,
             replicas,
+            stable_addresses: self
+                .replicas
+                .iter()
+                .filter(|(_, replica)| !replica.stable_addresses.is_empty())
+                .map(|(id, replica)| (*id, replica.stable_addresses.clone()))
+                .collect(),
             ruleset: rules.ruleset,
             ruleset_ipv6,
             replicas_ipv6,
@@ -148,6 +184,19 @@ impl NodeNetwork {
 }
 
 impl Plan {
+    /// Returns the interface of a local replica.
+    #[must_use]
+    pub fn interface(&self, replica: ReplicaId) -> Option<ReplicaInterface> {
+        let address = *self.replicas.get(&replica)?;
+        Some(ReplicaInterface {
+            address,
+            stable_addresses: self.stable_addresses.get(&replica).cloned().unwrap_or_default(),
+            ipv6: self.replicas_ipv6.contains(&replica),
+            // A pod may use all of its loopback addresses.
+            has_docker_dns: !self.zone.is_pod(address),
+        })
+    }
+
     /// Returns whether the plan uses IPv6.
     #[must_use]
     pub fn has_ipv6(&self) -> bool {
@@ -213,7 +262,7 @@ impl Plan {
         let ports = self.ruleset.lb_table.iter().filter_map(|(key, _)| match key {
             Key::Port(protocol, port) | Key::LinkPort(_, protocol, port) => Some((protocol, port)),
             Key::AddressPort(address, protocol, port) => (!is_virtual(address)).then_some((protocol, port)),
-            Key::Address(_) | Key::Ipv6(_) | Key::Pair(..) => None,
+            Key::Address(_) | Key::Ipv6(_) | Key::Pair(..) | Key::Mapping(..) => None,
         });
         ports.collect()
     }

@@ -70,6 +70,9 @@ fn render(text: &mut String, command: &Command, table: &str) {
         Command::AddSet(name, SetKind::Verdicts(keys)) => {
             writeln!(text, "add map ip {table} {name} {{ type {keys} : verdict; }}")
         }
+        Command::AddSet(name, SetKind::Addresses) => {
+            writeln!(text, "add map ip {table} {name} {{ type ipv4_addr : ipv4_addr; }}")
+        }
         Command::AddSet(name, SetKind::Targets(match_key)) => {
             let target = if match_key.keeps_port() {
                 "ip daddr"

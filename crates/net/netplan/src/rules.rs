@@ -8,6 +8,8 @@
 //! **Invariant:** no rule depends on a service's endpoints, so moving its traffic changes only a few map elements. Only session
 //! affinity has rules for each endpoint (`traffic.rs`).
 
+mod base;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -19,20 +21,17 @@ use gantry_model::floating_pool::FloatingAddress;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::ServiceNetwork;
 use gantry_model::pools;
-use gantry_model::spec::{PortMapping, PortMode, PortSpec, Protocol};
+use gantry_model::spec::{PortMapping, PortMode, PortSpec};
 use imbl::OrdMap;
 
-use crate::addresses::{any_of, published, unmarked};
-use crate::demand::{self, COUNT_CHAIN, Entrance, Entrances, HELD_LABEL, UNQUEUED_CHAIN};
+use self::base::{base_chains, empty_sets};
+use crate::demand::{self, Entrance, Entrances};
 use crate::gateways::{self, FLOATING, GATEWAY_PORTS};
-use crate::host::{self, HAS_SOCKET};
-use crate::isolation::{self, BASE_SETS};
-use crate::namespaces::{FROM_ISOLATED, TO_ISOLATED};
 use crate::network::members;
 use crate::policy::PeerSets;
-use crate::table::{CONFINED, FIXED, Family, LIMITED, NODES, POLICED, Table};
+use crate::table::{FIXED, Family, Table};
 use crate::{Chain, Key, LbEntry, LbTable, MatchKey, NodeNetwork, Rule, Ruleset, Set, SetKind, Warning};
-use crate::{link_local, probes, traffic};
+use crate::{isolation, link_local, stable, traffic};
 
 /// Sets the conntrack label of the new connections that this table checks. The highest label is the least likely to be in use.
 const SET_CHECKED: &str = "ct label set 127";
@@ -42,6 +41,10 @@ pub(crate) const IS_CHECKED: &str = "ct label 127";
 /// The hook of the chains that check a packet's source against its link. It precedes the reassembly of fragments, at priority -400. A
 /// reassembled datagram has the link of its last fragment, so a later check would pass a forged fragment that an honest one completes.
 pub const SOURCE_CHECK_HOOK: &str = "type filter hook prerouting priority -450";
+
+/// The address of the DNS server in Docker's networks, which configuration files name (Docker's manual, "DNS services"). Replicas route it
+/// to their node.
+pub const DOCKER_DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
 /// Published ports without a ready replica.
 pub(crate) const CLOSED: &str = "closed";
@@ -105,6 +108,7 @@ impl Rules {
             rules.add_element(HAIRPIN, pair, None);
         }
         rules.policy_peers = isolation::isolate(network, &mut rules, family);
+        stable::add_sources(network, &mut rules, family);
         link_local::add(network, &mut rules);
         demand::add_chains(network, &mut rules);
         network.host.add_sets(&mut rules, family);
@@ -119,6 +123,7 @@ impl Rules {
         for service in all.filter(|service| !service.traffic.has_other_proxy) {
             let service = &*gateways::localized(network, service);
             rules.add_virtual_addresses(service);
+            rules.add_slot_addresses(service);
             rules.add_virtual_entrances(service);
             rules.add_external_addresses(service);
             for endpoint in service.endpoints.iter().filter(|endpoint| endpoint.is_external()) {
@@ -149,13 +154,7 @@ impl Rules {
         for (address, target) in targets {
             self.fixed.insert(address);
             self.add_element(FIXED, Key::Address(address), None);
-            let entry = LbEntry {
-                sticky: false,
-                targets: vec![target],
-                port: None,
-                port_overrides: BTreeMap::new(),
-                own_chain: None,
-            };
+            let entry = LbEntry::plain(vec![target]);
             self.ruleset.lb_table.insert(Key::Address(address), Arc::new(entry));
         }
         // On a local network, a container's connections also come from its static address.
@@ -180,6 +179,8 @@ impl Rules {
     fn add_virtual_addresses(&mut self, service: &FrontendAssignment) {
         let all = match service.traffic.is_internal_local {
             true => self.local_addresses(service),
+            // The connections to a service that wakes up wait until it is ready.
+            false if service.endpoints.is_empty() && !demand::may_hold(service) => stable::targets(service, None),
             false => addresses(service),
         };
         let sticky = service.balance.sticky;
@@ -216,6 +217,22 @@ impl Rules {
                 for mapping in &service.vip_ports {
                     self.add_mapping(service, vip, mapping, &targets);
                 }
+            }
+        }
+    }
+
+    /// Maps the address of each slot of a stateful service to the slot's replica.
+    fn add_slot_addresses(&mut self, service: &FrontendAssignment) {
+        let replicas = service.stable_replicas.iter();
+        for address in replicas.filter_map(|replica| replica.slot_address) {
+            if pools::containing(&self.vip_ranges, address).is_none() {
+                self.fixed.insert(address);
+                self.add_element(FIXED, Key::Address(address), None);
+            }
+            let targets = stable::targets(service, Some(address));
+            if !targets.is_empty() {
+                let entry = Arc::new(LbEntry::plain(targets));
+                self.ruleset.lb_table.insert(Key::Address(address), entry);
             }
         }
     }
@@ -365,7 +382,7 @@ impl Rules {
         let closed = match key {
             Key::AddressPort(..) => CLOSED_AT,
             Key::LinkPort(..) => CLOSED_BY,
-            Key::Address(_) | Key::Ipv6(_) | Key::Port(..) | Key::Pair(..) => CLOSED,
+            Key::Address(_) | Key::Ipv6(_) | Key::Port(..) | Key::Pair(..) | Key::Mapping(..) => CLOSED,
         };
         if matches!(key, Key::Port(..)) && service.node_access.loopback_ports.contains(&published) {
             self.add_element(LOOPBACK, key, None);
@@ -491,242 +508,4 @@ fn zone(network: &NodeNetwork) -> BTreeSet<Ipv4Net> {
 fn addresses(service: &FrontendAssignment) -> Vec<Ipv4Addr> {
     let addresses: BTreeSet<Ipv4Addr> = service.endpoints.iter().map(|endpoint| endpoint.address).collect();
     addresses.into_iter().collect()
-}
-
-fn empty_sets() -> OrdMap<String, Arc<Set>> {
-    let declared = [
-        (MatchKey::Address.map(), SetKind::Verdicts("ipv4_addr")),
-        (MatchKey::Port.map(), SetKind::Verdicts("inet_proto . inet_service")),
-        (
-            MatchKey::AddressPort.map(),
-            SetKind::Verdicts("ipv4_addr . inet_proto . inet_service"),
-        ),
-        (
-            MatchKey::LinkPort.map(),
-            SetKind::Verdicts("ifname . inet_proto . inet_service"),
-        ),
-        (CLOSED, SetKind::Keys("inet_proto . inet_service")),
-        (CLOSED_AT, SetKind::Keys("ipv4_addr . inet_proto . inet_service")),
-        (CLOSED_BY, SetKind::Keys("ifname . inet_proto . inet_service")),
-        (LOOPBACK, SetKind::Keys("inet_proto . inet_service")),
-        (EXTERNAL, SetKind::Keys("ipv4_addr")),
-        (FLOATING, SetKind::Keys("ipv4_addr")),
-        (GATEWAY_PORTS, SetKind::Keys("inet_proto . inet_service")),
-        (ROUTED_PORTS, SetKind::Keys("ipv4_addr . inet_proto . inet_service")),
-        (HAIRPIN, SetKind::Keys("ipv4_addr . ipv4_addr")),
-    ];
-    let targets = MatchKey::ALL.map(|by| (by.targets(), SetKind::Targets(by)));
-    let set = |(name, kind): (&str, SetKind)| {
-        let elements = OrdMap::new();
-        (name.to_string(), Arc::new(Set { kind, elements }))
-    };
-    declared.into_iter().chain(targets).chain(BASE_SETS).map(set).collect()
-}
-
-/// Returns the chains that depend only on the pools.
-fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chain>> {
-    let subnet = network.subnet;
-    let gateway = network.gateway;
-    let inside = network.in_subnets();
-    let outside = network.outside_subnets();
-    let vips = any_of(&network.vip_ranges());
-    let tcp = Protocol::Tcp;
-    let udp = Protocol::Udp;
-    let chain = |name: &str, hook: Option<&'static str>, rules: &[String]| {
-        let rules = rules.iter().cloned().map(Rule::Text).collect();
-        (name.to_string(), Arc::new(Chain { hook, rules }))
-    };
-    let text = |text: &str| text.to_string();
-    let lookup = |by: MatchKey| format!("{} vmap @{}", by.expression(), by.map());
-    let published = published(network);
-    let unmarked = unmarked(network);
-    let drop_unqueued = format!("ct label {HELD_LABEL} jump {UNQUEUED_CHAIN}");
-    let mut chains = BTreeMap::from([
-        chain(
-            "pre_nat",
-            Some("type nat hook prerouting priority -100"),
-            &[host::skip_host_socket(), text("jump services")],
-        ),
-        chain(
-            "out_nat",
-            Some("type nat hook output priority -100"),
-            &[text("jump services")],
-        ),
-        chain(
-            "services",
-            None,
-            &[
-                probes::translate_virtual_ip(network),
-                lookup(MatchKey::Address),
-                format!("ip daddr {vips} {}", lookup(MatchKey::AddressPort)),
-                format!("ip daddr @{FIXED} {}", lookup(MatchKey::AddressPort)),
-                format!("ip daddr @{FLOATING} goto floating_address"),
-                // The DNS server stays reachable for replicas when a service publishes port 53.
-                format!("ip daddr {gateway} meta l4proto {{ {tcp}, {udp} }} th dport 53 return"),
-                host::skip_wildcard_listeners(),
-                host::skip_bound_listeners(),
-                format!("fib daddr type local {}", lookup(MatchKey::AddressPort)),
-                // Local programs trust these addresses.
-                format!("ip daddr 127.0.0.0/8 meta l4proto . th dport != @{LOOPBACK} return"),
-                format!("fib daddr type local {}", lookup(MatchKey::LinkPort)),
-                format!("fib daddr type local {}", lookup(MatchKey::Port)),
-                format!("{} @{ROUTED_PORTS} goto routed", MatchKey::AddressPort.expression()),
-                text("jump api"),
-            ],
-        ),
-        chain("routed", None, &[lookup(MatchKey::AddressPort), lookup(MatchKey::Port)]),
-        chain(
-            "floating_address",
-            None,
-            &[
-                lookup(MatchKey::AddressPort),
-                format!("icmp type echo-request dnat to {gateway}"),
-            ],
-        ),
-        chain("gateway_target", None, &gateways::target_rules(network)),
-        chain(
-            "post_nat",
-            Some("type nat hook postrouting priority 100"),
-            &[
-                format!("jump {COUNT_CHAIN}"),
-                // A port published on 127.0.0.1: the replica could not reply to that address.
-                format!("ip saddr 127.0.0.0/8 ip daddr {inside} masquerade"),
-                // Hairpin: a replica that connects to itself would otherwise see its own address and reply directly.
-                text("ip saddr . ip daddr @hairpin masquerade"),
-                // External client to a replica on another node: the reply must return through this node, which only a
-                // tunnel guarantees otherwise.
-                format!(
-                    "{unmarked} ct status dnat ip saddr {outside} ip daddr {inside} ip daddr != {subnet} masquerade"
-                ),
-                // Replica to a published port, which is open to all: the destination node cannot see that the port was
-                // used.
-                format!("{published} ip saddr {inside} ip daddr {inside} ip daddr != {subnet} masquerade"),
-                // The same for an endpoint on the host network of another node.
-                format!("ct status dnat ip daddr {outside} ip daddr @{NODES} masquerade"),
-                // And for one outside the cluster, which would reply to an external client directly.
-                format!("ct status dnat ip daddr @{EXTERNAL} masquerade"),
-                format!("ip saddr {subnet} ip daddr {outside} ip daddr != {vips} masquerade"),
-            ],
-        ),
-        chain(
-            "martians",
-            Some(SOURCE_CHECK_HOOK),
-            // `route_localnet`, needed for ports published on 127.0.0.1, would let other hosts reach the node's
-            // loopback services.
-            &[
-                text("iifname != \"lo\" ip daddr 127.0.0.0/8 drop"),
-                // Anti-spoofing: a replica may use only the source address that is routed to its link.
-                text("iifname \"gv*\" fib saddr . iif oif missing drop"),
-                // Nor may another machine use the address of a local replica, which would open that replica's networks.
-                format!("ip saddr {subnet} iifname != \"gv*\" iifname != \"lo\" drop"),
-            ],
-        ),
-        // Egress policies have base chains of their own, so that the other chains still check what they accept.
-        chain(
-            "in_egress_policy",
-            Some("type filter hook input priority -11"),
-            &[format!("ct state new iifname \"gv*\" ip saddr vmap @{LIMITED}")],
-        ),
-        chain(
-            "forward_egress_policy",
-            Some("type filter hook forward priority -11"),
-            &[
-                text("ct state established,related accept"),
-                format!("ip saddr vmap @{LIMITED}"),
-            ],
-        ),
-        chain(
-            "in",
-            Some("type filter hook input priority -10"),
-            &[
-                drop_unqueued.clone(),
-                format!("ct state new iifname \"gv*\" {SET_CHECKED}"),
-                format!("ct state new iifname \"gl*\" {SET_CHECKED}"),
-                format!("ct state new iifname \"gv*\" jump {FROM_ISOLATED}"),
-                format!("ip saddr @{CONFINED} goto confine"),
-                text("ct state new iifname \"gv*\" jump control"),
-                text("ct state new iifname \"gl*\" jump control"),
-                format!("ct state new ip daddr {gateway} meta l4proto . th dport @{GATEWAY_PORTS} jump gateway_target"),
-                text("ct state new ip daddr . meta l4proto . th dport @closed_at goto closed_port"),
-                text("ct state new iifname . meta l4proto . th dport @closed_by goto closed_port"),
-                text("ct state new meta l4proto . th dport @closed goto closed_port"),
-            ],
-        ),
-        chain(
-            "closed_port",
-            None,
-            &[format!("{HAS_SOCKET} accept"), text("goto refuse")],
-        ),
-        chain("api", None, &network.host.api_rules(gateway)),
-        chain(
-            "control",
-            None,
-            &[network.host.control_rules(), vec![link_local::jump(family)]].concat(),
-        ),
-        chain(
-            "forward",
-            Some("type filter hook forward priority -10"),
-            &[
-                drop_unqueued.clone(),
-                format!("ip daddr {vips} goto refuse"),
-                format!("ip daddr @{FIXED} goto refuse"),
-                text("ct state established,related accept"),
-                text(SET_CHECKED),
-                format!("ip daddr @{FLOATING} goto refuse"),
-                // Standalone containers that are only on the node-local network may use published ports, like any
-                // external client.
-                format!("iifname \"gl*\" ct original ip daddr {inside} goto refuse"),
-                format!("iifname \"gl*\" ct original ip daddr {vips} goto refuse"),
-                format!("iifname \"gl*\" ct original ip daddr @{FIXED} goto refuse"),
-                // Containers may use the control port numbers among themselves.
-                format!("iifname \"gv*\" oifname != \"gl*\" ip daddr {outside} jump control"),
-                format!("iifname \"gl*\" oifname != \"gl*\" ip daddr {outside} jump control"),
-                format!("jump {FROM_ISOLATED}"),
-                format!("jump {TO_ISOLATED}"),
-                text("jump egress"),
-                text("jump ingress"),
-                format!("ip daddr vmap @{POLICED}"),
-            ],
-        ),
-        chain(
-            "out",
-            Some("type filter hook output priority -10"),
-            &[
-                drop_unqueued.clone(),
-                format!("ip daddr {vips} goto refuse"),
-                format!("ip daddr @{FIXED} goto refuse"),
-                format!("ct state new ip daddr @{FLOATING} goto refuse"),
-                // A published port may forward straight back out to another node. The client must not learn that
-                // shortcut, which would bypass NAT.
-                text("icmp type redirect ct status dnat drop"),
-                // The DNS process is briefly down after a crash. A client that receives port-unreachable (for port 53
-                // of the gateway in the quoted packet) fails immediately, while one that receives nothing retries.
-                format!(
-                    "ip saddr {gateway} icmp type destination-unreachable icmp code port-unreachable @th,192,32 {:#x} @th,240,16 53 drop",
-                    u32::from(gateway)
-                ),
-                // Other nodes trust this one to have applied their policies to the connections to a published target.
-                format!("ct state new {published} accept"),
-                format!("ct state new ip daddr != {subnet} ip daddr vmap @{POLICED}"),
-            ],
-        ),
-        chain(
-            "refuse",
-            None,
-            &[
-                text("meta l4proto tcp reject with tcp reset"),
-                text("reject with icmp type port-unreachable"),
-            ],
-        ),
-    ]);
-    // The rules know a replica by its address in the pool, so another one would pass them. Neighbor discovery needs the link-local one.
-    if let Some(martians) = chains.get_mut("martians").filter(|_| family == Family::Ipv6) {
-        let rule = "iifname \"gv*\" ip saddr fe80::/10 meta l4proto != icmp drop";
-        Arc::make_mut(martians).rules.push(Rule::Text(rule.to_string()));
-    }
-    for (name, rules) in isolation::base_rules(network) {
-        let (name, chain) = chain(name, None, &rules);
-        chains.insert(name, chain);
-    }
-    chains.into_iter().collect()
 }

@@ -51,6 +51,8 @@ pub enum SetKind {
     Meters(&'static str),
     /// A map from keys of this nft type to verdicts.
     Verdicts(&'static str),
+    /// A map from addresses to addresses, whose elements are [`Key::Mapping`].
+    Addresses,
     /// A map of load-balancer targets.
     Targets(MatchKey),
 }
@@ -127,7 +129,7 @@ impl Ruleset {
         commands.extend(removed.map(|lb_chain| Command::FlushChain(lb_chain.chain())));
         for (name, before, after) in &sets {
             // A packet in flight still follows the old rules, so a deleted set keeps its elements. A map must release its chains.
-            if after.is_none() && before.is_some_and(|set| matches!(set.kind, SetKind::Keys(_))) {
+            if after.is_none() && before.is_some_and(|set| matches!(set.kind, SetKind::Keys(_) | SetKind::Addresses)) {
                 continue;
             }
             let before = elements(*before);

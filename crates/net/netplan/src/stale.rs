@@ -68,7 +68,7 @@ impl StaleFlows {
         match key {
             Key::Address(vip) => self.vips.extend([IpAddr::V4(vip), IpAddr::V6(mapped_ipv6(vip))]),
             Key::Ipv6(vip) => self.vips.extend([IpAddr::V6(vip)]),
-            Key::Port(..) | Key::AddressPort(..) | Key::LinkPort(..) | Key::Pair(..) => {
+            Key::Port(..) | Key::AddressPort(..) | Key::LinkPort(..) | Key::Pair(..) | Key::Mapping(..) => {
                 self.ports.extend(udp_port(key))
             }
         }
@@ -101,7 +101,7 @@ fn udp_port(key: Key) -> Option<u16> {
         Key::Port(protocol, port) | Key::AddressPort(_, protocol, port) | Key::LinkPort(_, protocol, port) => {
             (protocol == Protocol::Udp).then_some(port)
         }
-        Key::Address(_) | Key::Ipv6(_) | Key::Pair(..) => None,
+        Key::Address(_) | Key::Ipv6(_) | Key::Pair(..) | Key::Mapping(..) => None,
     }
 }
 

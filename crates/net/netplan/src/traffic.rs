@@ -92,7 +92,7 @@ fn is_of_current_revision(service: &FrontendAssignment, key: Key) -> bool {
             let mut ports = service.ports.iter().filter(|port| port.mode == PortMode::Ingress);
             protocol == Protocol::Tcp && ports.any(|port| port.protocol == protocol && port.published == Some(number))
         }
-        Key::Pair(..) => false,
+        Key::Pair(..) | Key::Mapping(..) => false,
     }
 }
 

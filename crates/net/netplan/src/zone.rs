@@ -7,10 +7,13 @@
 //! reverse records. A client sees the names on its own service's networks; clients that are not local replicas see none. An attached
 //! standalone container resolves by its name. The pod network has other names; see `cluster_domain.rs`.
 //!
+//! The names of a replica resolve to its [stable address](gantry_model::stable_address), if it has one.
+//!
 //! **Invariant:** names are stored in lower case and without a trailing dot.
 
 mod cluster_domain;
 mod delta;
+mod replica_names;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +32,7 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use crate::network::members;
-use crate::{NodeNetwork, isolation, mapped_ipv6};
+use crate::{DOCKER_DNS_ADDRESS, NodeNetwork, isolation, mapped_ipv6, stable};
 
 pub use delta::ZoneDelta;
 
@@ -154,6 +157,9 @@ pub struct ZoneService {
     pub ipv6: bool,
     /// Its virtual IPv6 address, if that is not mapped from the IPv4 one.
     pub vip_ipv6: Option<Ipv6Addr>,
+    /// The stable addresses of its replicas on that network, by their routed addresses.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub stable_addresses: BTreeMap<Ipv4Addr, Ipv4Addr>,
 }
 
 /// The owner of an address.
@@ -206,11 +212,21 @@ impl ZoneService {
             external_name: service.external_name.clone(),
             ipv6: attached.ipv6,
             vip_ipv6: attached.vip_ipv6,
+            stable_addresses: service
+                .stable_replicas
+                .iter()
+                .filter_map(|replica| Some((replica.address, stable::address_on(*replica, attached)?)))
+                .collect(),
         }
     }
 
     fn all_replicas(&self) -> impl Iterator<Item = &ZoneReplica> {
         self.replicas.iter().chain(&self.unready)
+    }
+
+    /// Returns the address by which peers know a replica.
+    fn public_address(&self, routed: Ipv4Addr) -> Ipv4Addr {
+        self.stable_addresses.get(&routed).copied().unwrap_or(routed)
     }
 
     /// Returns the addresses of the ready replicas in a slot, or of the others if none is ready.
@@ -302,9 +318,11 @@ impl Zone {
             let confined = network
                 .own_networks(replica)
                 .all(|name| internal.contains(name.as_str()));
-            // The gateway is this server, which must not forward to itself. A server that cannot be reached would delay the failure.
+            // Two addresses lead to this server, which must not forward to itself. A server that cannot be reached would delay the failure.
             let addresses = replica.dns.iter().filter(|address| {
-                **address != network.gateway && !(confined && Self::is_external(network, replica, **address))
+                **address != network.gateway
+                    && **address != DOCKER_DNS_ADDRESS
+                    && !(confined && Self::is_external(network, replica, **address))
             });
             let own_servers = OwnServers {
                 replica: *id,
@@ -376,6 +394,7 @@ impl Zone {
             external_name: None,
             ipv6,
             vip_ipv6: None,
+            stable_addresses: BTreeMap::new(),
         });
         // The IPv6 address is derived from the answer, and a static address has none.
         let addresses: Arc<[Ipv4Addr]> =
@@ -394,6 +413,9 @@ impl Zone {
         if !service.has_selector {
             for replica in named.all_replicas() {
                 self.add_owner(&named, Some(replica.address), Some(replica.slot));
+                let slot_address = named.stable_addresses.get(&replica.address).copied();
+                let slot_address = slot_address.filter(|address| Some(*address) != attached.vip);
+                self.add_owner(&named, slot_address, Some(replica.slot));
             }
         }
         if service.endpoint_mode == EndpointMode::None {
@@ -401,7 +423,7 @@ impl Zone {
         }
         let endpoints: Arc<[Ipv4Addr]> = named.replicas.iter().map(|replica| replica.address).collect();
         let resolved = match named.vip {
-            Some(vip) => Arc::from([vip]),
+            Some(vip) => Arc::from([stable::only_slot(service).unwrap_or(vip)]),
             // As for virtual IPs: a rollout is adding the network, and the client may share another one.
             None if endpoints.is_empty() => {
                 let all: BTreeSet<Ipv4Addr> = service.endpoints.iter().map(|endpoint| endpoint.address).collect();
@@ -497,13 +519,55 @@ impl Zone {
     pub fn lookup(&self, source: Ipv4Addr, name: &str) -> Option<Vec<Ipv4Addr>> {
         let client = self.clients.get(&source)?;
         let name = client.target_of(name);
-        let entries = self.zone_entries(client, &name);
+        self.lookup_public(client, &name).or_else(|| {
+            // Docker also resolves `NAME.NETWORK`, which selects one of several common networks.
+            let (name, suffix) = name.rsplit_once('.')?;
+            let mut networks = client.networks.iter();
+            let network = networks.find(|network| network.eq_ignore_ascii_case(suffix) && *network != POD_NETWORK)?;
+            let on_network = Client {
+                networks: BTreeSet::from([network.clone()]),
+                ..client.clone()
+            };
+            self.lookup_public(&on_network, name)
+        })
+    }
+
+    /// Like [`Self::lookup`], for a name in its stored form.
+    fn lookup_public(&self, client: &Client, name: &str) -> Option<Vec<Ipv4Addr>> {
+        let mut addresses = self.lookup_routed(client, name)?;
+        let is_id = name.parse::<ReplicaId>().is_ok();
+        for address in &mut addresses {
+            *address = self.public_address(client, *address, is_id);
+        }
+        addresses.sort_unstable();
+        addresses.dedup();
+        Some(addresses)
+    }
+
+    /// Returns the stable address of the replica with a routed address, on its first network in common with the client. With
+    /// `is_exclusive`, an address that several replicas share does not count.
+    fn public_address(&self, client: &Client, routed: Ipv4Addr, is_exclusive: bool) -> Ipv4Addr {
+        let mut services = self.owners.get(routed).into_iter().flat_map(|owner| &owner.services);
+        let Some(service) = services.find(|service| client.networks.contains(&service.network)) else {
+            return routed;
+        };
+        let public = service.public_address(routed);
+        let is_shared = || Some(public) == service.vip && service.all_replicas().nth(1).is_some();
+        if is_exclusive && is_shared() { routed } else { public }
+    }
+
+    /// Like [`Self::lookup`], with the routed addresses of replicas.
+    fn lookup_routed(&self, client: &Client, name: &str) -> Option<Vec<Ipv4Addr>> {
+        if let Some(addresses) = self.compatibility_name(client, name) {
+            return Some(addresses.into_iter().collect());
+        }
+        let entries = self.zone_entries(client, name);
         if !entries.iter().flatten().any(|entry| client.owns(entry)) {
             let replicas = self
-                .hostname(client, &name, Some(&client.namespace))
-                .or_else(|| self.slot(client, &name))
-                .or_else(|| self.all_tasks(client, &name))
-                .or_else(|| self.compose_name(client, &name));
+                .hostname(client, name, Some(&client.namespace))
+                .or_else(|| self.slot(client, name))
+                .or_else(|| self.all_tasks(client, name))
+                .or_else(|| self.compose_name(client, name));
             // In `web.2024`, the last label may be a namespace.
             if let Some(addresses) = replicas.filter(|found| !found.is_empty() || entries.is_none()) {
                 return Some(addresses.into_iter().collect());
@@ -519,8 +583,8 @@ impl Zone {
             // A hostname such as `git.example.org` is also a public name, which it must not take from other namespaces.
             None if name.contains('.') => return None,
             None => self
-                .replica_id(client, &name)
-                .or_else(|| self.hostname(client, &name, None))?,
+                .replica_id(client, name)
+                .or_else(|| self.hostname(client, name, None))?,
         };
         Some(addresses.into_iter().collect())
     }
@@ -569,67 +633,6 @@ impl Zone {
         first.map(|entries| entries.iter().collect())
     }
 
-    /// Resolves a hostname, optionally only within a namespace.
-    fn hostname(&self, client: &Client, name: &str, namespace: Option<&Name>) -> Option<BTreeSet<Ipv4Addr>> {
-        client.networks.iter().find_map(|network| {
-            let key = |id| (name.to_string(), network.clone(), ServiceId(id));
-            let entries = self.hostnames.range(key(0)..=key(u64::MAX)).map(|(_, entry)| entry);
-            let matching = entries.filter(|entry| namespace.is_none_or(|namespace| *namespace == entry.namespace));
-            let addresses: BTreeSet<Ipv4Addr> = matching.flat_map(|entry| entry.addresses.iter().copied()).collect();
-            (!addresses.is_empty()).then_some(addresses)
-        })
-    }
-
-    /// Resolves `web.3` or `web.3.shop`. Returns `None` if there is no such service, and an empty set if the slot is empty.
-    fn slot(&self, client: &Client, name: &str) -> Option<BTreeSet<Ipv4Addr>> {
-        let (rest, last) = name.rsplit_once('.')?;
-        self.in_slot(client, rest, last).or_else(|| {
-            let (service, slot) = rest.rsplit_once('.')?;
-            self.in_slot(client, &format!("{service}.{last}"), slot)
-        })
-    }
-
-    fn in_slot(&self, client: &Client, service: &str, slot: &str) -> Option<BTreeSet<Ipv4Addr>> {
-        // A name such as `www.example.org` is external, even if a service is called `www.example`.
-        let slot = parse_slot(slot)?;
-        let entries = self.zone_entries(client, service)?;
-        Some(entries.iter().flat_map(|entry| entry.service.in_slot(slot)).collect())
-    }
-
-    /// Resolves `all.tasks.web`.
-    fn all_tasks(&self, client: &Client, name: &str) -> Option<BTreeSet<Ipv4Addr>> {
-        let tasks = name.strip_prefix("all.").filter(|rest| rest.starts_with("tasks."))?;
-        let entries = self.zone_entries(client, tasks)?;
-        let replicas = entries.iter().flat_map(|entry| entry.service.all_replicas());
-        Some(replicas.map(|replica| replica.address).collect())
-    }
-
-    /// Resolves `shop-web-3`, which is what Compose calls a container. Both names may contain hyphens.
-    fn compose_name(&self, client: &Client, name: &str) -> Option<BTreeSet<Ipv4Addr>> {
-        let (rest, slot) = name.rsplit_once('-').filter(|(_, slot)| parse_slot(slot).is_some())?;
-        let mut splits: Vec<(&str, &str)> = rest
-            .match_indices('-')
-            .map(|(at, _)| (&rest[..at], &rest[at + 1..]))
-            .collect();
-        splits.sort_by_key(|(namespace, _)| *namespace != client.namespace.as_str());
-        splits
-            .into_iter()
-            .find_map(|(namespace, service)| self.in_slot(client, &format!("{service}.{namespace}"), slot))
-    }
-
-    /// Resolves the id of a replica. Ids are rarely queried and change often, so they are searched for instead of indexed.
-    fn replica_id(&self, client: &Client, name: &str) -> Option<BTreeSet<Ipv4Addr>> {
-        let id: ReplicaId = name.parse().ok()?;
-        let entries = client
-            .networks
-            .iter()
-            .flat_map(|network| self.entries_from(network, "tasks."));
-        let mut replicas = entries.flat_map(|entry| entry.service.all_replicas());
-        replicas
-            .find(|replica| replica.id == id)
-            .map(|replica| BTreeSet::from([replica.address]))
-    }
-
     /// Resolves an SRV name such as `_http._tcp.web` or `_80._tcp.web`. Returns `None` if the service is not visible to
     /// the client.
     #[must_use]
@@ -656,7 +659,7 @@ impl Zone {
                 .flat_map(|port| service.replicas.iter().map(move |replica| (*port, replica)));
             srv_targets.extend(pairs.map(|(port, replica)| SrvTarget {
                 name: service.replica_name(replica.slot),
-                address: replica.address,
+                address: service.public_address(replica.address),
                 port,
             }));
         }
@@ -677,6 +680,15 @@ impl Zone {
         services
             .any(|service| client.networks.contains(&service.network))
             .then(|| owner.name())?
+    }
+
+    /// Returns the virtual IP of the service that has a static IPv6 address on one of the client's networks.
+    #[must_use]
+    pub fn ipv4_of_static(&self, source: Ipv4Addr, address: Ipv6Addr) -> Option<Ipv4Addr> {
+        let networks = self.clients.get(&source)?.networks.iter();
+        let mut entries = networks.flat_map(|network| self.entries_from(network, "tasks."));
+        let owner = entries.find(|entry| entry.service.vip_ipv6 == Some(address))?;
+        owner.service.vip
     }
 
     /// Returns whether the client at `source` may resolve external names.
@@ -702,12 +714,6 @@ impl Zone {
 fn lowercase(mut name: String) -> String {
     name.make_ascii_lowercase();
     name
-}
-
-/// A slot is a number or a node ID.
-fn parse_slot(label: &str) -> Option<Slot> {
-    let index = label.parse().ok().map(Slot::Index);
-    label.parse().ok().map(Slot::Node).or(index)
 }
 
 /// Returns the ready and the other replicas that have one of these addresses, sorted by address.

@@ -11,6 +11,7 @@ use gantry_model::net::Ipv4Net;
 use gantry_model::object::{ServiceNetwork, Slot};
 use gantry_model::resource::TrafficPolicy;
 use gantry_model::spec::{Balance, EndpointMode, PolicyPeer, PolicyRule, PortMode, PortSpec, Protocol};
+use gantry_model::stable_address::StableReplica;
 use gantry_model::{Name, NodeId, ReplicaId, ServiceId};
 use gantry_netplan::{
     Command, Key, LbAlgorithm, LocalReplica, MatchKey, NodeNetwork, Plan, Rule, Ruleset, Target, Zone, diff,
@@ -163,7 +164,7 @@ prop_compose! {
             traffic: traffic.into(),
             networks: networks.into_iter().map(attached).collect(),
             ports,
-            endpoints: endpoints.into_values().collect(),
+            endpoints: endpoints.values().cloned().collect(),
             members: BTreeMap::new(),
             ingress: None,
             vip_ports: Vec::new(),
@@ -180,11 +181,24 @@ prop_compose! {
             },
             one_off_of: None,
             floating: None,
- trial_split: None,
+            trial_split: None,
+only_slot_address: None,
+            stable_replicas: stable_replicas(ServiceId(id), endpoints.values()),
             demand: None,
             hosts: Vec::new(),
         }
     }
+}
+
+/// Gives the replicas of every third service its virtual IP, and those of the next an address for each slot.
+fn stable_replicas<'a>(service: ServiceId, endpoints: impl Iterator<Item = &'a Endpoint>) -> Vec<StableReplica> {
+    let stable = endpoints.filter(|_| service.0 % 3 < 2).map(|endpoint| StableReplica {
+        address: endpoint.address,
+        is_held: false,
+        slot_address: (service.0 % 3 == 1)
+            .then(|| Ipv4Addr::new(10, 192, 100 + service.0 as u8, endpoint.address.octets()[3])),
+    });
+    stable.collect()
 }
 
 fn arb_items() -> impl Strategy<Value = Vec<Assignment>> {
@@ -231,6 +245,7 @@ fn with_replicas(items: &[Assignment], replicas: &Replicas) -> NodeNetwork {
     }
     for (index, networks) in replicas {
         let replica = LocalReplica {
+            stable_addresses: Vec::new(),
             dns: Vec::new(),
             links: Default::default(),
             ipv6: false,
@@ -250,7 +265,9 @@ fn with_endpoints(items: &[Assignment], endpoints: &BTreeMap<ServiceId, Vec<Endp
         if let Assignment::Frontend(service) = item
             && let Some(endpoints) = endpoints.get(&service.id)
         {
-            Arc::make_mut(service).endpoints.clone_from(endpoints);
+            let service = Arc::make_mut(service);
+            service.endpoints.clone_from(endpoints);
+            service.stable_replicas = stable_replicas(service.id, endpoints.iter());
         }
     }
     items

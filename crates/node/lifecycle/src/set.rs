@@ -451,6 +451,7 @@ mod tests {
     fn full_set_lists_all_replicas_including_known_ones() {
         let replica = Assignment::Replica(ReplicaAssignment {
             id: ReplicaId(7),
+stable_addresses: Vec::new(),
             stop_timeout: None,
 is_watched: false,
             pod: None,

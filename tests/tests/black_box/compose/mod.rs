@@ -1,5 +1,6 @@
 //! Compose projects and commands on real clusters.
 
+mod addresses;
 mod commands;
 mod config;
 mod consequences;

@@ -27,6 +27,8 @@ oneof! { object::Slot => internal::Slot, kind: internal::slot::Kind { Index(inde
 
 message! { assignment::FrontendAssignment => internal::FrontendAssignment }
 
+message! { gantry_model::stable_address::StableReplica => internal::StableReplica }
+
 message! { assignment::NodeAccess => internal::NodeAccess }
 
 message! { gantry_model::demand::DemandPolicy => internal::DemandPolicy }

@@ -72,6 +72,7 @@ message! { object::RevisionRecord => api::RevisionRecord }
 message! { object::Replica => api::Replica }
 
 message! { object::ReplicaExtra => api::ReplicaExtra }
+message! { gantry_model::stable_address::StableAddress => api::StableAddress }
 message! { object::Preparation => api::Preparation }
 message! { object::ReplicaMetadata => api::ReplicaMetadata { labels, conditions, changes } except {
     annotations: Default::default(), owners: Vec::new(), finalizers: Vec::new(), stop_timeout: None,

@@ -198,6 +198,7 @@ fn replica_assignment(state: &State, node: NodeId, id: ReplicaId) -> Option<Repl
         slot: replica.slot,
         revision: replica.revision,
         address: replica.address?,
+        stable_addresses: replica.extra.stable_addresses.clone(),
         desired: assigned_state(replica),
         stop_timeout: stop_timeout(state, replica),
         is_watched: replica.is_watched,

@@ -11,7 +11,8 @@ use gantry_model::assignment::{Endpoint, FrontendAssignment, ReplicaHost, Replic
 use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::object::{Node, Replica, Service};
 use gantry_model::placeholder::Placeholders;
-use gantry_model::spec::{PortSpec, ServiceSpec};
+use gantry_model::spec::{EndpointMode, PortSpec, ServiceSpec};
+use gantry_model::stable_address::StableReplica;
 use gantry_model::{LONG_NAME_LENGTH_MAX, ServiceId};
 use gantry_state::{Frontend, State};
 
@@ -82,6 +83,8 @@ pub fn assignment(state: &State, frontend: Frontend<'_>, policies: Vec<ReplicaPo
         floating: None,
         demand: demand::policy(state, frontend),
         trial_split: splits::of_trial(state, frontend),
+        stable_replicas: owner.map_or_else(Vec::new, |service| stable_replicas(service, &replicas)),
+        only_slot_address: owner.and_then(|service| only_slot_address(service, &replicas)),
     };
     addresses::complete(state, frontend, &mut assignment);
     assignment
@@ -117,6 +120,35 @@ fn members(state: &State, frontend: Frontend<'_>, replicas: &[&Replica]) -> BTre
         addresses.shrink_to_fit();
     }
     members
+}
+
+/// Returns the replicas that peers know by their stable addresses. One that has the virtual IP is known by its routed address again once
+/// the service has more replicas, or another virtual IP.
+fn stable_replicas(service: &Service, replicas: &[&Replica]) -> Vec<StableReplica> {
+    let has_one_replica = service.spec.has_one_replica() && service.spec.endpoint_mode == EndpointMode::Vip;
+    let stable = |replica: &&Replica| {
+        let own = replica.extra.stable_addresses.first()?.address;
+        let slot_address = service.slot_address(replica.slot).filter(|address| *address == own);
+        let has_virtual_ip = has_one_replica && service.networks.values().any(|network| network.vip == Some(own));
+        (slot_address.is_some() || has_virtual_ip).then_some(StableReplica {
+            address: replica.address?,
+            slot_address,
+            is_held: replica.held,
+        })
+    };
+    replicas.iter().filter_map(stable).collect()
+}
+
+/// Returns the address of a stateful service's only slot, unless a replica from before the slot got it may still serve.
+fn only_slot_address(service: &Service, replicas: &[&Replica]) -> Option<Ipv4Addr> {
+    let address = service.slot_address(service.spec.first_slot())?;
+    let has_address = |replica: &&Replica| {
+        let stable = replica.extra.stable_addresses.first();
+        stable.is_some_and(|stable| stable.address == address)
+    };
+    let is_only =
+        service.spec.has_slot_addresses() && service.spec.has_one_replica() && replicas.iter().all(has_address);
+    is_only.then_some(address)
 }
 
 /// Returns the placed replicas that are not endpoints or have a hostname.

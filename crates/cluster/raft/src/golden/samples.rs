@@ -69,7 +69,7 @@ fn image() -> ImageRecord {
 fn replica(id: u64) -> Object {
     Object::Replica(record::<Replica>(json!({
         "id": ReplicaId(id), "service": SERVICE, "namespace": "shop", "service_name": "web", "slot": { "index": id },
-        "revision": 1, "created_at": AT,
+        "revision": 1, "created_at": AT, "extra": { "stable_addresses": [{ "address": "10.96.0.2" }] },
     })))
 }
 
@@ -454,7 +454,9 @@ pub fn objects() -> Vec<Object> {
             "networks": { "shop_default": { "vip": "10.96.0.1", "names": ["web"] } },
             "rollout": { "from": 0, "to": 1, "kind": "update", "state": "running", "started_at": AT, "trial": trial },
             "suspension": "stopped",
-            "metadata": { "stop_timeout": 1_000, "revision_label": "hash" },
+            "metadata": {
+                "stop_timeout": 1_000, "revision_label": "hash", "slot_addresses": [{ "slot": { "index": 1 }, "address": "10.96.0.2" }],
+            },
             "created_at": AT, "updated_at": AT,
         }))),
         revision(1, ServiceSpec::default()),

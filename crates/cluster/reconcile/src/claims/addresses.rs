@@ -469,6 +469,13 @@ impl<'a> AddressAllocator<'a> {
         if cluster.is_some_and(|cluster| cluster.config.floating_pool.contains(&address)) {
             return Some("it is in the floating pool".to_string());
         }
+        for holder in self.state.claimants_of_vip(address.into()) {
+            let service = self.state.service(holder.id);
+            let mut slots = service.iter().flat_map(|service| &service.metadata.slot_addresses);
+            if let Some(entry) = slots.find(|entry| entry.address == address) {
+                return Some(format!("already used by slot {} of {}", entry.slot, holder.object()));
+            }
+        }
         // Any editor may ask for an address of the service pool, which must not take the traffic for a machine.
         let is_held = self
             .state
@@ -509,7 +516,7 @@ impl<'a> AddressAllocator<'a> {
 
     /// Returns the first free VIP from an offset derived from the service's name. Concurrently admitted services thus
     /// rarely collide, and a client's stale DNS response rarely leads to another service.
-    fn allocate_vip(&mut self, object: &str) -> Result<Ipv4Addr, ApiError> {
+    pub(super) fn allocate_vip(&mut self, object: &str) -> Result<Ipv4Addr, ApiError> {
         if self.pools.is_empty() {
             return Err(ApiError::internal("cluster", "configuration not found"));
         }

@@ -12,6 +12,7 @@ mod gang;
 mod placement;
 mod revision;
 mod single_writer;
+mod stable_address;
 mod surge;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,12 +32,13 @@ pub struct InvariantViolation {
 
 type Check = fn(&Step<'_>) -> Option<String>;
 
-const INVARIANTS: [(&str, Check); 8] = [
+const INVARIANTS: [(&str, Check); 9] = [
     ("revision", revision::check),
     ("placement", placement::check),
     ("surge", surge::check),
     ("exclusive", exclusive::check),
     ("single_writer", single_writer::check),
+    ("stable_address", stable_address::check),
     ("gang", gang::check),
     ("budget", budget::check),
     ("availability", availability::check),

@@ -20,6 +20,7 @@ mod relocations;
 mod rollouts;
 mod scale_in;
 mod simulation;
+mod stable_addresses;
 mod stages;
 mod stateful;
 mod status;

@@ -17,7 +17,7 @@ use crate::simulation::{assert_converged, chaotic, heal, inject_event, seeds, se
 use crate::world::World;
 use crate::world::users::{plain, replicated};
 
-fn set_version(world: &mut World, version: ClusterVersion) {
+pub fn set_version(world: &mut World, version: ClusterVersion) {
     world.write(vec![Op::put(Object::from(ClusterRecord {
         name: "test".to_string(),
         created_at: world.now,

@@ -26,6 +26,7 @@ use crate::spec::{
     Balance, Container, EndpointMode, PolicyPorts, PolicyRule, PortMapping, PortSpec, Protocol, Resize, ServiceSpec,
     SharedVolume, SubmittedVolume,
 };
+use crate::stable_address::{StableAddress, StableReplica};
 use crate::volume_move::MoveAssignment;
 use crate::{
     BoxedOrDefault, ByteSize, DataId, DurationMs, Encryption, KeyEpoch, MilliCpu, Name, NodeId, ReplicaId, ServiceId,
@@ -194,6 +195,9 @@ pub struct ReplicaAssignment {
     pub revision: u32,
     /// The replica's IP address.
     pub address: Ipv4Addr,
+    /// See [`crate::object::ReplicaExtra::stable_addresses`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stable_addresses: Vec<StableAddress>,
     /// Desired state.
     pub desired: Desired,
     /// Replaces the grace period of its containers. Set only if `desired` is at least `Stop`.
@@ -305,6 +309,13 @@ impl ReplicaAssignment {
         Some(spec)
     }
 
+    /// Returns the address that its programs take for their own.
+    #[must_use]
+    pub fn own_address(&self) -> Ipv4Addr {
+        let stable = self.stable_addresses.first();
+        stable.map_or(self.address, |stable| stable.address)
+    }
+
     /// `web.3`.
     #[must_use]
     pub fn name(&self) -> String {
@@ -394,6 +405,12 @@ pub struct FrontendAssignment {
     /// The split of a rollout with a trial, which concerns connections too. It replaces that of `ingress`. Since cluster version 16.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial_split: Option<Box<TrafficSplit>>,
+    /// The members whose stable addresses lead to them alone, or to their successors, sorted by id. Since cluster version 16.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stable_replicas: Vec<StableReplica>,
+    /// For a stateful service with one slot, the address of that slot, which its name resolves to. Since cluster version 16.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub only_slot_address: Option<Ipv4Addr>,
 }
 
 /// The exceptions to the isolation between a frontend's replicas and the nodes. The default makes none.
@@ -597,6 +614,8 @@ impl FrontendAssignment {
             floating,
             demand,
             trial_split,
+            stable_replicas,
+            only_slot_address,
         } = other;
         (&self.id, &self.namespace, &self.name) == (id, namespace, name)
             && (&self.endpoint_mode, &self.balance, &self.networks) == (endpoint_mode, balance, networks)
@@ -605,6 +624,7 @@ impl FrontendAssignment {
             && (&self.target_overrides, &self.external_name) == (target_overrides, external_name)
             && (&self.policies, &self.node_access, &self.floating) == (policies, node_access, floating)
             && (&self.demand, &self.trial_split) == (demand, trial_split)
+            && (&self.stable_replicas, &self.only_slot_address) == (stable_replicas, only_slot_address)
     }
 
     /// Applies a delta.

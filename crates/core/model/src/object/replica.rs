@@ -12,6 +12,7 @@ use crate::explain::Explanation;
 use crate::phase::{Desired, Observed, Phase};
 use crate::slot::Slot;
 use crate::spec::{DeviceGrant, ServiceSpec, SubmittedVolume};
+use crate::stable_address::StableAddress;
 use crate::{
     BoxedOrDefault, MaybeTime, Name, NodeId, ObjectKind, ObjectRef, ReplicaId, ReplicaRef, ServiceId, Timestamp,
 };
@@ -101,6 +102,9 @@ pub struct ReplicaExtra {
     /// Set while a node prepares or keeps images for the slot.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preparation: Option<Box<Preparation>>,
+    /// The addresses that its interface has in place of its routed address. Since cluster version 16.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stable_addresses: Vec<StableAddress>,
 }
 
 static_default!(ReplicaExtra);

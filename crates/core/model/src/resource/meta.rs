@@ -82,6 +82,9 @@ pub struct RecordMeta {
     /// The latest revision of a service whose replicas take over the writable layers of those of earlier revisions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub continuing_revision: Option<u32>,
+    /// The addresses of a stateful service's slots. Since cluster version 16.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub slot_addresses: Vec<crate::stable_address::SlotAddress>,
     /// The ports of a service that a user with host access has published. They also answer on the nodes' loopback addresses.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub loopback_ports: BTreeSet<u16>,

@@ -80,6 +80,8 @@ pub fn service(number: u32, endpoints: u32, has_grown: bool) -> FrontendAssignme
         one_off_of: None,
         floating: None,
         trial_split: None,
+        only_slot_address: None,
+        stable_replicas: Vec::new(),
         demand: None,
         hosts: Vec::new(),
     }
@@ -133,6 +135,7 @@ pub fn node((services, endpoints): (u32, u32)) -> NodeNetwork {
 /// Builds a replica in the subnet `own` that belongs to the first service of a namespace.
 pub fn replica(own: Ipv4Net, index: u32) -> (ReplicaId, LocalReplica) {
     let replica = LocalReplica {
+        stable_addresses: Vec::new(),
         dns: Vec::new(),
         links: Default::default(),
         address: own.address(u64::from(index) + 2).expect("the subnet is large enough"),

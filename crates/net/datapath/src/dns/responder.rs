@@ -191,7 +191,7 @@ impl Responder {
         let requested = question.name().parse_arpa_name().ok().map(|network| network.addr());
         let address = requested.and_then(|address| match address {
             IpAddr::V4(address) => Some(address),
-            IpAddr::V6(address) => unmapped_ipv4(address),
+            IpAddr::V6(address) => unmapped_ipv4(address).or_else(|| zone.ipv4_of_static(source, address)),
         });
         if let Some(address) = address
             && zone.owns(address)

@@ -341,10 +341,9 @@ impl LocalNetwork {
         let namespace = self.names.namespace(container);
         let endpoint = Endpoint {
             name: &self.names.replica_link(container),
-            address,
+            interface: &gantry_netplan::ReplicaInterface::plain(address),
             gateway: link_settings.gateway,
             mtu: link_settings.mtu,
-            ipv6: false,
             pools: &[link_settings.gateway.subnet],
         };
         endpoint::attach(&self.links, &namespace, &endpoint).await?;

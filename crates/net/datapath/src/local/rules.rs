@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::Protocol;
-use gantry_netplan::{HAS_SOCKET, HostListener, SOURCE_CHECK_HOOK};
+use gantry_netplan::{DOCKER_DNS_ADDRESS, HAS_SOCKET, HostListener, SOURCE_CHECK_HOOK};
 
 /// A container port published on the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -84,6 +84,7 @@ table ip {table} {{
   }}
   chain martians {{
     {SOURCE_CHECK_HOOK};
+    iifname "gv*" ip daddr {DOCKER_DNS_ADDRESS} accept
     iifname != "lo" ip daddr 127.0.0.0/8 drop
     iifname "gl*" fib saddr . iif oif missing drop
   }}

@@ -1,7 +1,7 @@
 //! Encodes the rules of the chains that isolate replicas, so that the first replica on a network starts without a run of `nft`.
 //!
 //! A rule such as `ip daddr & 255.255.255.0 == @subnets goto forbid` is a list of conditions and a verdict. The conditions are
-//! `ct status dnat`, and comparisons of an IPv4 address with a set or a network.
+//! `ct status dnat`, and comparisons of an IPv4 address with a set or a network. One rule translates the source through a map.
 //!
 //! **Invariant:** a rule with any other word is not encoded.
 
@@ -9,11 +9,12 @@ use std::net::Ipv4Addr;
 
 use gantry_model::net::Ipv4Net;
 
-use super::{Attributes, FIRST_REGISTER, GOTO, NETWORK_HEADER};
+use super::{Attributes, FIRST_REGISTER, Family, GOTO, NETWORK_HEADER};
 
 // linux/netfilter/nf_tables.h and nf_conntrack_common.h.
 const VERDICT_REGISTER: u32 = 0;
 const RETURN: i32 = -5;
+const SOURCE_NAT: u32 = 0;
 const NOT_EQUAL: u32 = 1;
 const LOOKUP_INVERTED: u32 = 1;
 const CONNTRACK_STATUS: u32 = 2;
@@ -33,6 +34,7 @@ pub(super) fn encode(rule: &str) -> Option<Attributes> {
         (expressions, rest) = match rest {
             ["return"] => return Some(expressions.verdict(RETURN, None)),
             ["goto", chain] => return Some(expressions.verdict(GOTO, Some(chain))),
+            ["snat", "to", "ip", "saddr", "map", map] => return expressions.address("saddr")?.translate_source(map),
             ["ct", "status", "dnat", rest @ ..] => (expressions.require_translated(), rest),
             ["ct", "original", "ip", "daddr", "!=", value, rest @ ..] => {
                 (expressions.original_destination().require_outside(value)?, rest)
@@ -99,6 +101,16 @@ impl Attributes {
     fn lookup(self, set: &str, flags: u32) -> Option<Self> {
         let lookup = Self::default().text(1, set.strip_prefix('@')?);
         Some(self.expression("lookup", &lookup.number(2, FIRST_REGISTER).number(5, flags)))
+    }
+
+    fn translate_source(self, map: &str) -> Option<Self> {
+        let lookup = Self::default().text(1, map.strip_prefix('@')?);
+        let lookup = lookup.number(2, FIRST_REGISTER).number(3, FIRST_REGISTER);
+        let nat = Self::default().number(1, SOURCE_NAT).number(2, Family::Ipv4 as u32);
+        Some(
+            self.expression("lookup", &lookup)
+                .expression("nat", &nat.number(3, FIRST_REGISTER)),
+        )
     }
 
     fn verdict(self, code: i32, chain: Option<&str>) -> Self {

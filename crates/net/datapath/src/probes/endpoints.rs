@@ -3,12 +3,12 @@
 //! **Invariant:** they have no mount, so they and their links disappear with the process.
 
 use std::fs::File;
-use std::net::{IpAddr, Ipv4Addr, TcpListener};
+use std::net::{IpAddr, TcpListener};
 
 use gantry_env::{Env, System};
 use gantry_model::DurationMs;
 use gantry_model::net::Ipv4Net;
-use gantry_netplan::{Gateway, Plan, ProbeAddresses, mapped_ipv6};
+use gantry_netplan::{Gateway, Plan, ProbeAddresses, ReplicaInterface, mapped_ipv6};
 use nix::sched::{CloneFlags, setns};
 
 use crate::endpoint::{self, Endpoint, HostEntries};
@@ -41,22 +41,25 @@ impl Endpoints {
         has_ipv6: bool,
     ) -> Result<Self, NetworkError> {
         let addresses = ProbeAddresses::of(plan.gateway.subnet);
-        let endpoint = |index: usize, address: Ipv4Addr| Endpoint {
+        let interfaces = [addresses.client, addresses.server].map(|address| ReplicaInterface {
+            ipv6: has_ipv6,
+            ..ReplicaInterface::plain(address)
+        });
+        let endpoint = |index: usize| Endpoint {
             name: &names[index],
-            address,
+            interface: &interfaces[index],
             // With the subnet's prefix, the kernel would take these addresses for broadcast addresses.
             gateway: Gateway {
                 address: plan.gateway.address,
-                subnet: Ipv4Net::new(address, 32),
+                subnet: Ipv4Net::new(interfaces[index].address, 32),
             },
             mtu: MTU,
-            ipv6: has_ipv6,
             pools: &[],
         };
         let client = namespace::create_unmounted().await?;
-        endpoint::attach_namespace(links, &client, &endpoint(0, addresses.client)).await?;
+        endpoint::attach_namespace(links, &client, &endpoint(0)).await?;
         let server = namespace::create_unmounted().await?;
-        endpoint::attach_namespace(links, &server, &endpoint(1, addresses.server)).await?;
+        endpoint::attach_namespace(links, &server, &endpoint(1)).await?;
         let mut listen = vec![IpAddr::V4(addresses.server)];
         listen.extend(has_ipv6.then(|| IpAddr::V6(mapped_ipv6(addresses.server))));
         let server_file = server.file;

@@ -461,6 +461,7 @@ impl Node {
     /// Adds the replica to the plan and applies it.
     pub fn plan_replica(&mut self, id: ReplicaId, namespace: &str, networks: &[&str], address: Ipv4Addr) {
         let local = LocalReplica {
+            stable_addresses: Vec::new(),
             dns: Vec::new(),
             links: Default::default(),
             ipv6: self.ipv6,

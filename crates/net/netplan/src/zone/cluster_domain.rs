@@ -16,7 +16,7 @@ use super::{SrvTarget, Zone, ZoneEntry, ZoneRecord, ZoneReplica, ZoneService};
 
 impl Zone {
     /// Returns whether the client at `source` sees the names of the pod network.
-    pub(super) fn is_pod(&self, source: Ipv4Addr) -> bool {
+    pub(crate) fn is_pod(&self, source: Ipv4Addr) -> bool {
         let client = self.clients.get(&source);
         client.is_some_and(|client| client.networks.contains(POD_NETWORK)) || self.pod_gateway == Some(source)
     }

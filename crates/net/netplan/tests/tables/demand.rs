@@ -77,6 +77,7 @@ fn with_client(namespace: &str, on: &str) -> NodeNetwork {
     let mut app = service(8, namespace, "app", &[on]);
     app.endpoints = vec![endpoint(LOCAL, 9)];
     let replica = LocalReplica {
+        stable_addresses: Vec::new(),
         address: app.endpoints[0].address,
         namespace: name(namespace),
         networks: [on.to_string()].into(),

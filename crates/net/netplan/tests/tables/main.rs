@@ -3,6 +3,7 @@
 mod demand;
 mod dns;
 mod pods;
+mod stable;
 mod trials;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,6 +101,8 @@ fn service(id: u64, namespace: &str, text: &str, networks: &[&str]) -> FrontendA
         one_off_of: None,
         floating: None,
         trial_split: None,
+        only_slot_address: None,
+        stable_replicas: Vec::new(),
         demand: None,
         hosts: Vec::new(),
     }
@@ -398,6 +401,7 @@ fn duplicate_subnets_get_one_route() {
 fn with_client(mut network: NodeNetwork, namespace: &str, networks: &[&str]) -> (NodeNetwork, Ipv4Addr) {
     let address = Ipv4Addr::new(10, 128, 1, 50);
     let client = LocalReplica {
+        stable_addresses: Vec::new(),
         dns: Vec::new(),
         links: Default::default(),
         ipv6: false,
@@ -431,6 +435,7 @@ fn scales_to_ten_thousand_services_of_ten_replicas() {
     let mut network = network();
     let client = Ipv4Addr::new(10, 128, 1, 2);
     let client_replica = LocalReplica {
+        stable_addresses: Vec::new(),
         dns: Vec::new(),
         links: Default::default(),
         ipv6: false,

@@ -9,6 +9,7 @@ use gantry_model::net::Ipv4Net;
 use gantry_model::object::ClusterConfig;
 use gantry_model::pools::check_unreserved;
 use gantry_model::{ApiError, ErrorCode};
+use gantry_state::Claim;
 use gantry_state::State;
 
 use super::networks::subnets_and_nodes;
@@ -189,10 +190,12 @@ fn remove(config: &mut ClusterConfig, state: &State, pool: Ipv4Net) -> Result<()
 /// Returns the virtual IPs, each with its owner.
 fn virtual_ips(state: &State) -> impl Iterator<Item = (Ipv4Net, String)> + '_ {
     state.all_claimants().flat_map(|claimant| {
-        let networks = claimant
-            .frontend()
-            .into_iter()
-            .flat_map(|frontend| frontend.networks.values());
-        networks.filter_map(move |network| Some((Ipv4Net::new(network.vip?, 32), claimant.object())))
+        Claim::of(claimant).filter_map(move |claim| match claim {
+            Claim::Address(std::net::IpAddr::V4(address)) => {
+                let is_floating = claimant.frontend().and_then(|frontend| frontend.floating_address) == Some(address);
+                (!is_floating).then(|| (Ipv4Net::new(address, 32), claimant.object()))
+            }
+            Claim::Address(_) | Claim::Port(..) | Claim::Route(..) | Claim::Name(..) => None,
+        })
     })
 }

@@ -12,7 +12,7 @@ use std::ops::RangeInclusive;
 use gantry_model::resource::{Kind, Resource};
 use gantry_model::spec::{PORT_AUTO_MAX, PORT_AUTO_MIN};
 use gantry_model::{ApiError, Name};
-use gantry_state::{Claim, Claimant, Key, State};
+use gantry_state::{Claim, Claimant, Key, Source, State};
 
 use super::level::{is_privileged, namespace_key};
 use crate::admission::networking::addresses::TARGET_PORTS;
@@ -37,6 +37,17 @@ enum Pool {
     /// A frontend that still waits for one counts too.
     FloatingAddresses,
     VirtualIps,
+}
+
+/// Counts the virtual IPs of a claimant, and the addresses that the controller will allocate for its slots.
+fn virtual_ips(claimant: Claimant<'_>) -> usize {
+    let frontend = claimant.frontend().into_iter();
+    let networks = frontend.flat_map(|frontend| frontend.networks.values());
+    let slots = match claimant.source {
+        Source::Service(service) => service.spec.slot_addresses_max(),
+        Source::Frontend(_) | Source::Route(_) | Source::Gateway(_) => 0,
+    };
+    networks.filter(|network| network.vip.is_some()).count() + slots
 }
 
 impl Pool {
@@ -72,11 +83,7 @@ impl Pool {
                 .filter_map(Claimant::frontend)
                 .filter(|frontend| frontend.traffic.wants_floating_address)
                 .count(),
-            Self::VirtualIps => claimants
-                .filter_map(Claimant::frontend)
-                .flat_map(|frontend| frontend.networks.values())
-                .filter(|network| network.vip.is_some())
-                .count(),
+            Self::VirtualIps => claimants.map(virtual_ips).sum(),
         };
         count as u64
     }

@@ -16,6 +16,11 @@ use crate::yaml::tree::Value;
 /// Docker drivers that denote an application network, which is the only kind here.
 const DRIVERS: &[&str] = &["bridge", "overlay", "default"];
 
+/// What replaces a network whose driver, such as macvlan or ipvlan, would put containers on the LAN.
+const LAN_HELP: &str = "for an address of its own on the LAN, give the service a floating address with \
+    `gantry frontend create --floating-address`; for broadcast and multicast, use 'network_mode: host'; \
+    otherwise publish its ports";
+
 /// The top level's `networks`.
 pub(crate) fn networks(at: &Cursor<'_>, namespace: &Name) -> BTreeMap<Name, NetworkSpec> {
     let network = |entry: &Cursor<'_>| {
@@ -50,7 +55,10 @@ fn check_driver(at: &Cursor<'_>) {
     if let (Some(driver), Some(text)) = (at.get("driver"), foreign_driver(at)) {
         driver.warn_with(
             format!("network driver '{text}' has no effect: this is an ordinary network that spans all nodes"),
-            "to reach a service from outside the cluster, publish its ports or use 'network_mode: host'",
+            match text.as_str() {
+                "macvlan" | "ipvlan" => LAN_HELP,
+                _ => "to reach a service from outside the cluster, publish its ports or use 'network_mode: host'",
+            },
         );
     }
     if let Some(options) = at.get("driver_opts") {

@@ -253,7 +253,12 @@ fn physical_network_gets_no_virtual_ips() {
 services: {a: {image: i, networks: {lan: {ipv4_address: 192.168.1.2}}}}
 networks: {lan: {driver: macvlan, ipam: {config: [{subnet: 192.168.1.0/24}]}}}
 "]);
-    assert_eq!(loaded.diagnostics.len(), 3);
+    let lines: Vec<String> = loaded.diagnostics.iter().map(line).collect();
+    assert_eq!(lines.len(), 3, "{lines:?}");
+    assert!(lines[0].ends_with("driver 'macvlan' is not supported"), "{lines:?}");
+    for alternative in ["--floating-address", "network_mode: host", "publish its ports"] {
+        assert!(lines[1].contains(alternative), "{lines:?}");
+    }
     let application = loaded.application.expect("valid");
     assert_eq!(application.services["a"].networks["lan"].ipv4_address, None);
 }

@@ -135,6 +135,11 @@ pub(crate) fn addresses(at: &Cursor<'_>, network: &Name, attachment: &mut Networ
 }
 
 fn report_outside_subnet(at: &Cursor<'_>, network: &Name, address: &str) {
+    let root = at.top();
+    // Declaring a subnet would not help, and the driver's warning names the alternatives.
+    if let Some(driver) = root.read("networks", |all| all.read(network.as_str(), foreign_driver)) {
+        return at.warn(format!("{address} has no effect: driver '{driver}' is not supported"));
+    }
     at.warn_with(
         format!("{address} has no effect: it is not in a usable subnet of network '{network}'"),
         "use the service's name, or declare a subnet such as `ipam: {config: [{subnet: 172.28.0.0/16}]}`",

@@ -194,6 +194,7 @@ pub(crate) fn application(
     shared_network::merge_into_hosts(&mut parsed, sink);
     joins::inherit(&mut parsed, sink);
     checks::across_services(&mut parsed, &inactive, sink);
+    ipam::check_subnets(&context.subnets, &parsed, sink);
     volume_policy::assign(root, &mut parsed, &context);
     ingress::acme::resolve_secrets(root, &mut parsed, &context);
     let mut configs = data::contents(root, data::Kind::Config, &context);

@@ -263,6 +263,8 @@ pub(crate) fn check(service: &Cursor<'_>, spec: &ServiceSpec) {
             );
             Some(())
         });
+    } else {
+        ipam::check_addresses(service, spec);
     }
 }
 

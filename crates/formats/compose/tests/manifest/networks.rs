@@ -107,12 +107,7 @@ services:
 networks:
   back: {attachable: true, enable_ipv6: true, ipam: {config: [{subnet: 172.28.0.0/16}, {subnet: 'fd00:28::/64'}]}}
 ";
-    let loaded = load_texts(&[text]);
-    let lines: Vec<String> = loaded.diagnostics.iter().map(line).collect();
-    let warning = "only applies to static service addresses: replicas get theirs from the cluster's pool";
-    assert_eq!(lines.len(), 2, "{lines:?}");
-    assert!(lines.iter().all(|line| line.ends_with(warning)), "{lines:?}");
-    let application = loaded.application.expect("manifest is valid");
+    let application = application(text);
     let back = attachment(&application, "db", "back");
     let given = (back.ipv4_address, back.subnet, back.ipv6_address);
     assert_eq!(
@@ -124,6 +119,44 @@ networks:
         )
     );
     assert!(back.attachable);
+}
+
+#[test]
+fn a_static_address_has_a_warning_unless_it_belongs_to_one_replica() {
+    for (fields, kind) in [
+        ("scale: 1", None),
+        ("scale: 2", Some("a service with several replicas")),
+        ("deploy: {mode: global}", Some("a global service")),
+        ("x-gantry: {stateful: {}}", None),
+    ] {
+        let text = format!(
+            "services: {{a: {{image: i, networks: {{n: {{ipv4_address: 172.28.0.9}}}}, {fields}}}}}
+networks: {{n: {{ipam: {{config: [{{subnet: 172.28.0.0/16}}]}}}}}}"
+        );
+        let warning = kind.map(|kind| {
+            format!(
+                "warning 1:55 services.a.networks.n.ipv4_address: the address of {kind} is a balanced virtual IP: its \
+                 replicas cannot bind it, and connect from other addresses"
+            )
+        });
+        check(&text, warning.as_deref().as_slice());
+    }
+}
+
+#[test]
+fn a_subnet_names_the_services_that_get_no_address_from_it() {
+    check(
+        "networks: {n: {ipam: {config: [{subnet: 172.28.0.0/16}]}}}
+services:
+  a: {image: i, networks: {n: {ipv4_address: 172.28.0.9}}}
+  b: {image: i, networks: [n]}
+  c: {image: i, networks: [n]}
+  d: {image: i}",
+        &[
+            "warning 1:41 networks.n.ipam.config[0].subnet: service 'b' and 1 more get their addresses from the \
+             cluster's pools, not from this subnet (set 'ipv4_address' where the address matters)",
+        ],
+    );
 }
 
 #[test]

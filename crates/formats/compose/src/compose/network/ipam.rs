@@ -1,18 +1,19 @@
 //! Static service addresses: `ipam` of networks, and `ipv4_address` and `ipv6_address` of attachments.
 //!
-//! A replica always gets an address from its node's subnet. Clients reach a service by its virtual IP, so that is the
-//! address a manifest may choose.
+//! A static address is the service's virtual IP, which an only replica also has as its own. No other address comes from
+//! the subnet.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use gantry_model::Name;
 use gantry_model::net::Ipv4Net;
-use gantry_model::spec::NetworkAttachment;
+use gantry_model::spec::{Mode, NetworkAttachment, ServiceSpec};
 
 use super::foreign_driver;
 use crate::compose::scalar::{parsed, scalar, to_name};
-use crate::compose::{Context, keys};
+use crate::compose::{Context, ParsedService, keys};
+use crate::diagnostic::{Sink, Site};
 use crate::yaml::cursor::Cursor;
 
 const SUBNET_HELP: &str = "use a private network with zero host bits, such as 172.28.0.0/16 or fd00:28::/64";
@@ -25,8 +26,8 @@ pub(crate) enum Subnet {
     Ipv6(Ipv6Addr, u8),
 }
 
-/// The subnets of each network.
-pub(crate) type Subnets = BTreeMap<Name, Vec<Subnet>>;
+/// The subnets of each network, with their locations.
+pub(crate) type Subnets = BTreeMap<Name, Vec<(Subnet, Site)>>;
 
 impl Subnet {
     /// Accepts only private ranges, so that cluster services cannot shadow public addresses.
@@ -49,6 +50,14 @@ impl Subnet {
         match self {
             Self::Ipv4(net) => Some(net),
             Self::Ipv6(..) => None,
+        }
+    }
+
+    /// Returns whether the attachment has no static address of this subnet's family.
+    const fn lacks_address(self, attachment: &NetworkAttachment) -> bool {
+        match self {
+            Self::Ipv4(_) => attachment.ipv4_address.is_none(),
+            Self::Ipv6(..) => attachment.ipv6_address.is_none(),
         }
     }
 
@@ -81,7 +90,7 @@ pub(crate) fn subnets(networks: &Cursor<'_>) -> Subnets {
         }
         for item in config.items() {
             item.check_keys(keys::IPAM_CONFIG);
-            if let Some(subnet) = item.read("subnet", subnet)
+            if let Some(subnet) = item.read("subnet", |at| Some((subnet(at)?, at.site())))
                 && let Ok(name) = to_name(network.key())
             {
                 all.entry(name).or_default().push(subnet);
@@ -99,10 +108,56 @@ fn subnet(at: &Cursor<'_>) -> Option<Subnet> {
             format!("subnet '{text}' has no effect: it cannot hold service addresses"),
             SUBNET_HELP,
         );
-        return None;
     }
-    at.warn("only applies to static service addresses: replicas get theirs from the cluster's pool");
     subnet
+}
+
+/// Warns about each subnet whose network has services without a static address, which Docker would give one from the subnet.
+pub(crate) fn check_subnets(subnets: &Subnets, services: &[ParsedService], sink: &Sink) {
+    for (network, declared) in subnets {
+        for (subnet, site) in declared {
+            let mut outside = services.iter().filter(|service| {
+                let attachment = service.spec.networks.get(network);
+                attachment.is_some_and(|attachment| subnet.lacks_address(attachment))
+            });
+            let Some(first) = outside.next() else { continue };
+            let subject = match outside.count() {
+                0 => format!("service '{}' gets its address", first.name),
+                others => format!("service '{}' and {others} more get their addresses", first.name),
+            };
+            let key = subnet.ipv4().map_or("ipv6_address", |_| "ipv4_address");
+            let message = format!("{subject} from the cluster's pools, not from this subnet");
+            sink.warn(site, message, Some(format!("set '{key}' where the address matters")));
+        }
+    }
+}
+
+/// Warns about the static addresses of a service whose replicas cannot have them as their own.
+pub(crate) fn check_addresses(service: &Cursor<'_>, spec: &ServiceSpec) {
+    let kind = match spec.mode {
+        _ if spec.has_one_replica() => return,
+        _ if spec.autoscale.is_some() => "an autoscaled service",
+        Mode::Replicated { .. } => "a service with several replicas",
+        Mode::Global => "a global service",
+        Mode::ReplicatedJob { .. } | Mode::GlobalJob => "a job",
+    };
+    let Some(networks) = service.get("networks") else {
+        return;
+    };
+    for (name, attachment) in spec.networks.iter() {
+        let Some(entry) = networks.get(name.as_str()) else {
+            continue;
+        };
+        let keys = [
+            attachment.ipv4_address.map(|_| "ipv4_address"),
+            attachment.ipv6_address.map(|_| "ipv6_address"),
+        ];
+        for at in keys.into_iter().flatten().filter_map(|key| entry.get(key)) {
+            at.warn(format!(
+                "the address of {kind} is a balanced virtual IP: its replicas cannot bind it, and connect from other addresses"
+            ));
+        }
+    }
 }
 
 /// Reads the static addresses of a service on one network.
@@ -111,7 +166,7 @@ pub(crate) fn addresses(at: &Cursor<'_>, network: &Name, attachment: &mut Networ
     if let Some(given) = at.get("ipv4_address")
         && let Some(address) = parsed::<Ipv4Addr>(&given.deferring())
     {
-        let mut nets = subnets.iter().filter_map(|subnet| subnet.ipv4());
+        let mut nets = subnets.iter().filter_map(|(subnet, _)| subnet.ipv4());
         attachment.subnet = nets.find(|net| net.contains(address) && net.base() != address);
         attachment.ipv4_address = attachment.subnet.map(|_| address);
         if attachment.subnet.is_none() {
@@ -126,7 +181,7 @@ pub(crate) fn addresses(at: &Cursor<'_>, network: &Name, attachment: &mut Networ
                 format!("{address} has no effect: network '{network}' has no IPv6"),
                 "set `enable_ipv6: true` on the network",
             );
-        } else if subnets.iter().any(|subnet| subnet.has_ipv6(address)) {
+        } else if subnets.iter().any(|(subnet, _)| subnet.has_ipv6(address)) {
             attachment.ipv6_address = Some(address);
         } else {
             report_outside_subnet(&given, network, &address.to_string());

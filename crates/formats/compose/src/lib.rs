@@ -33,5 +33,5 @@ pub use env_file::{EnvFileError, env_file};
 pub use files::{Files, MemoryFiles, STDIN, resolve};
 pub use gantry_diagnostics::{Diagnostic, Severity, Source, Span, render};
 pub use load::{LoadResult, load, load_model, outline};
-pub use options::Options;
+pub use options::{COMPATIBILITY_VARIABLE, Options};
 pub use text::{Declarations, load_text};

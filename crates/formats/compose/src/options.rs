@@ -6,6 +6,9 @@ use std::path::PathBuf;
 /// The variable that holds the project name in a manifest, as in Compose.
 pub(crate) const PROJECT_NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 
+/// The variable that asks for the container names of Compose 1, as `--compatibility` does.
+pub const COMPATIBILITY_VARIABLE: &str = "COMPOSE_COMPATIBILITY";
+
 /// The inputs of an application other than its files.
 #[derive(Debug, Clone, Default)]
 pub struct Options {

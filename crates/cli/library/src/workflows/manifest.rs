@@ -8,8 +8,8 @@ use std::sync::{Mutex, PoisonError};
 use clap::Args;
 use gantry_compose::limits::DOCUMENT_BYTES_MAX;
 use gantry_compose::{
-    Diagnostic, DiscoverError, Discovered, Files, ImageSource, Invocation, Location, Options, STDIN, Severity, Source,
-    load,
+    COMPATIBILITY_VARIABLE, Diagnostic, DiscoverError, Discovered, Files, ImageSource, Invocation, Location, Options,
+    STDIN, Severity, Source, load,
 };
 use gantry_model::spec::Application;
 use gantry_model::{ApiError, Name, plural};
@@ -38,6 +38,9 @@ pub struct ManifestArgs {
     /// Specify a profile to enable (`*` for all)
     #[arg(long, value_name = "NAME", env = "COMPOSE_PROFILES", value_delimiter = ',')]
     profile: Vec<String>,
+    /// Also resolve the container names of Compose 1, such as `shop_db_1`
+    #[arg(long, hide = true)]
+    compatibility: bool,
     /// The services named by the command, whose profiles become active.
     #[arg(skip)]
     pub services: Vec<String>,
@@ -262,11 +265,14 @@ fn working_dir() -> io::Result<PathBuf> {
 pub fn discover(global: &Global, args: &ManifestArgs) -> Result<Discovered, ApiError> {
     let variables = std::env::vars_os();
     let variables = variables.filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)));
+    let compatibility = args
+        .compatibility
+        .then(|| (COMPATIBILITY_VARIABLE.to_string(), "true".to_string()));
     let project_name = args.project_name.clone().filter(|name| !name.is_empty());
     let profiles = args.profile.iter().map(|profile| profile.trim().to_string());
     let invocation = Invocation {
         working_dir: working_dir().map_err(|error| file_error("be used", Path::new("."), &error))?,
-        environment: variables.collect(),
+        environment: variables.chain(compatibility).collect(),
         files: args.files.clone(),
         project_name: project_name.or_else(|| global.namespace.clone()),
         project_directory: args.project_directory.clone(),

@@ -25,6 +25,12 @@ pub(crate) struct References {
     used: Vec<(Target, JoinKind, Site)>,
 }
 
+impl References {
+    pub(crate) const fn has_container_name(&self) -> bool {
+        self.container_name.is_some()
+    }
+}
+
 #[derive(Debug)]
 enum Target {
     Service(Name),

@@ -148,6 +148,8 @@ impl Context<'_> {
 /// A parsed service, with the source locations needed by cross-service checks.
 pub(crate) struct ParsedService {
     pub name: Name,
+    /// The location of its name.
+    pub site: Site,
     pub spec: gantry_model::spec::ServiceSpec,
     pub image: ImageSource,
     /// The location of each entry of `spec.ports`.
@@ -189,6 +191,7 @@ pub(crate) fn application(
         .iter()
         .map(|parsed_service| (parsed_service.name.clone(), parsed_service.image.clone()))
         .collect();
+    names::check_legacy_references(&parsed, &context, sink);
     image::resolve_mounted_services(&mut parsed, &context.namespace);
     joins::resolve(&mut parsed, &context.namespace, sink);
     shared_network::merge_into_hosts(&mut parsed, sink);

@@ -135,7 +135,7 @@ fn service(at: &Cursor<'_>, name: Name, context: &Context<'_>) -> ParsedService 
         ..ServiceSpec::default()
     };
     extension::extend(at, &name, &mut spec, context);
-    names::extend(at, &name, &mut spec);
+    names::extend(at, &name, &mut spec, context);
     restart::allow_completion(at, &mut spec);
     restart::keep_unhealthy(at, &mut spec);
     ingress::extend(at, &name, &mut spec, context);
@@ -144,6 +144,7 @@ fn service(at: &Cursor<'_>, name: Name, context: &Context<'_>) -> ParsedService 
     ParsedService {
         image: image::source(at, context),
         name,
+        site: at.site(),
         spec,
         ports: port_sites,
         depends_on: dependency_sites,

@@ -32,6 +32,11 @@ pub fn options() -> Options {
 
 /// Loads manifests named `compose.yaml`, `2.yaml` and so on, with no other files.
 pub fn load_texts(texts: &[&str]) -> LoadResult {
+    load_with(texts, &options())
+}
+
+/// Like [`load_texts`], with other options.
+pub fn load_with(texts: &[&str], options: &Options) -> LoadResult {
     let sources: Vec<Source> = texts
         .iter()
         .enumerate()
@@ -44,7 +49,7 @@ pub fn load_texts(texts: &[&str]) -> LoadResult {
             text: (*text).to_string(),
         })
         .collect();
-    load(&sources, &options(), &MemoryFiles::default())
+    load(&sources, options, &MemoryFiles::default())
 }
 
 /// Formats a diagnostic as one line: `error 3:5 path: message (help)`.

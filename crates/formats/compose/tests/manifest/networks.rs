@@ -3,7 +3,7 @@
 use gantry_model::Name;
 use gantry_model::spec::{Application, NetworkAttachment};
 
-use super::common::{line, load_texts};
+use super::common::{line, load_texts, load_with, options};
 
 fn application(text: &str) -> Application {
     let loaded = load_texts(&[text]);
@@ -233,4 +233,41 @@ fn container_name_is_an_alias_and_a_link_alias_stays_with_its_client() {
         .map(|(alias, to)| (alias.as_str(), to.as_str()))
         .collect();
     assert_eq!(links, [("sql", "db")]);
+}
+
+const LEGACY: &str = "services:
+  app: {image: i, environment: {URL: 'pg://ann@shop_db_1:5432/x'}, command: [get, shop_db_2, shop_db_3.sql, shop_named_1]}
+  db: {image: i, networks: [default, back]}
+  named: {image: i, container_name: box, environment: [A=shop_cache_1, B=shop_other_1, C=myshop_db_1]}
+  cache: {image: i, networks: {default: {aliases: [shop_cache_1]}}}
+networks: {back: }";
+
+#[test]
+fn compatibility_mode_adds_the_container_name_of_compose_1() {
+    let mut options = options();
+    options
+        .environment
+        .insert("COMPOSE_COMPATIBILITY".to_string(), "True".to_string());
+    let loaded = load_with(&[LEGACY], &options);
+    assert!(loaded.diagnostics.is_empty(), "{:?}", loaded.diagnostics);
+    let shop = loaded.application.expect("manifest is valid");
+    for (service, network, alias) in [
+        ("db", "default", "shop_db_1"),
+        ("db", "back", "shop_db_1"),
+        ("named", "default", "box"),
+        ("cache", "default", "shop_cache_1"),
+    ] {
+        assert_eq!(attachment(&shop, service, network).aliases, [alias]);
+    }
+}
+
+#[test]
+fn a_container_name_of_compose_1_has_a_warning_without_compatibility_mode() {
+    let warnings = ["shop_db_1", "shop_db_2"].map(|name| {
+        format!(
+            "warning 2:3 services.app: '{name}' in its environment or command will not resolve (use 'db', or pass \
+             --compatibility or set COMPOSE_COMPATIBILITY=true)"
+        )
+    });
+    check(LEGACY, &warnings.each_ref().map(String::as_str));
 }

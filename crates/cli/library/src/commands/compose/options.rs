@@ -22,9 +22,6 @@ pub struct ProjectOptions {
     /// Show what the command would do, without doing it
     #[arg(long, global = true)]
     pub dry_run: bool,
-    /// Ignored; `deploy` always applies
-    #[arg(long, hide = true)]
-    compatibility: bool,
     /// Ignored; images are built and transferred one at a time
     #[arg(long, hide = true, value_name = "COUNT", allow_negative_numbers = true)]
     parallel: Option<i32>,

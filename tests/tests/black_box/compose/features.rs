@@ -32,12 +32,15 @@ const SHARING: &str = r#"
     container_name: the-app
     command: [sleep, "424242"]
     environment: { A: service, B: service }
-    volumes: [/anonymous, "named:/named"]
+    working_dir: /tmp
+    volumes: [/anonymous, "named:/named", "fixed:/fixed:ro"]
     pre_start:
       - image: busybox:v1
         command: [sh, -c, "chown 1000 /anonymous; echo $$A $$B > /www/first; echo first > /named/order"]
         environment: { B: hook }
       - command: [sh, -c, "echo second >> /named/order"]
+      - command: [sh, -c, "echo $$PWD > /fixed/file"]
+        volumes: ["fixed:/fixed"]
   reader:
     <<: *base
     volumes_from: ["app:ro"]
@@ -66,7 +69,7 @@ const SHARING: &str = r#"
     network_mode: container:outsider
     volumes_from: ["container:outsider"]
     deploy: { placement: { constraints: ["node.hostname==NODE"] } }
-volumes: { named: }
+volumes: { named: , fixed: }
 "#;
 
 #[test]
@@ -98,6 +101,7 @@ fn containers_share_volumes_and_namespaces_and_mount_images() {
 
     let seen = "cat /www/first /named/order; stat -c %u /anonymous";
     assert_eq!(shell(cluster, "app", seen), "service hook\nfirst\nsecond\n1000");
+    assert_eq!(shell(cluster, "app", "touch /fixed/other || cat /fixed/file"), "/tmp");
     let _ = shell(
         cluster,
         "app",

@@ -5,8 +5,10 @@
 //! value that would endanger data or isolation if ignored is an error. A key that is in no table is a typo.
 
 mod ingress;
+mod subsets;
 
 pub(crate) use ingress::*;
+pub(crate) use subsets::*;
 
 use crate::yaml::support::Key;
 use crate::yaml::support::Support::{Ignored, Silent, Supported, Unsupported};
@@ -500,15 +502,8 @@ pub(crate) const HOOK: &[Key] = &[
     ("working_dir", Supported),
     ("environment", Supported),
 ];
-pub(crate) const PRE_START: &[Key] = &[
-    ("image", Supported),
-    ("command", Supported),
-    ("user", Supported),
-    ("privileged", Supported),
-    ("working_dir", Supported),
-    ("environment", Supported),
-    ("per_replica", Supported),
-];
+/// What a step has besides the keys of a container.
+pub(crate) const PRE_START: &[Key] = &[("per_replica", Supported)];
 pub(crate) const X_GANTRY_HOOK: &[Key] = &[("http", Supported), ("sleep", Supported)];
 pub(crate) const PROBES: &[Key] = &[
     ("startup", Supported),

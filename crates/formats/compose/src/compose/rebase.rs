@@ -92,6 +92,9 @@ pub(crate) fn rebase_service(service: &mut Node, dir: &Path) {
             });
         });
     }
+    field(service, "pre_start", |steps| {
+        each(steps, |step| rebase_service(step, dir))
+    });
     field(service, "volumes", |volumes| {
         each(volumes, |item| {
             text(item, |volume| rebase_volume(volume, dir));

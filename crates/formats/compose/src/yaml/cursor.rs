@@ -41,6 +41,15 @@ impl<'a> Cursor<'a> {
         }
     }
 
+    /// Returns a cursor with this path, for a value that was derived from this one.
+    pub fn with_node(self, node: &'a Node) -> Self {
+        Self { node, ..self }
+    }
+
+    pub const fn sink(&self) -> &'a Sink {
+        self.sink
+    }
+
     /// Returns the root of the document.
     pub fn top(self) -> Self {
         self.parent.map_or(self, |parent| parent.top())

@@ -92,7 +92,8 @@ pub(crate) fn merge(mut base: Node, over: Node, path: &[&str], sink: &Sink) -> N
     Merger { path, sink }.merge(base, over)
 }
 
-/// Removes the fields marked `!reset` and forgets `!override`, once there is nothing earlier to merge with.
+/// Removes the fields marked `!reset` and forgets `!override`, once there is nothing earlier to merge with. The tags in the steps of
+/// `pre_start` stay, because they refer to the service.
 pub(crate) fn apply_tags(node: &mut Node) {
     node.directive = Directive::None;
     match &mut node.value {
@@ -100,9 +101,20 @@ pub(crate) fn apply_tags(node: &mut Node) {
         Value::List(items) => items.iter_mut().for_each(apply_tags),
         Value::Map(entries) => {
             entries.retain(|entry| entry.value.directive != Directive::Reset);
-            entries.iter_mut().for_each(|entry| apply_tags(&mut entry.value));
+            for entry in entries {
+                if entry.key == "pre_start" && matches!(entry.value.value, Value::List(_)) {
+                    entry.value.directive = Directive::None;
+                } else {
+                    apply_tags(&mut entry.value);
+                }
+            }
         }
     }
+}
+
+/// Returns whether two values are equal apart from their positions and the order of their keys.
+pub(crate) fn is_same(left: &Node, right: &Node) -> bool {
+    Identity::Value.of(left) == Identity::Value.of(right)
 }
 
 /// Keeps only the last of the items of a document's lists that have the same identity.

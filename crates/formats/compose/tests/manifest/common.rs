@@ -2,7 +2,9 @@
 
 use std::path::PathBuf;
 
-use gantry_compose::{Diagnostic, LoadResult, MemoryFiles, Options, Severity, Source, load};
+use gantry_compose::{
+    Diagnostic, LoadResult, MemoryFiles, Model, ModelOptions, Options, Severity, Source, load, load_model,
+};
 
 /// The project directory, which does not exist on disk.
 pub const BASE_DIR: &str = "/srv/shop";
@@ -50,6 +52,16 @@ pub fn load_with(texts: &[&str], options: &Options) -> LoadResult {
         })
         .collect();
     load(&sources, options, &MemoryFiles::default())
+}
+
+/// Returns the canonical model of a valid manifest.
+pub fn model(text: &str, options: &Options) -> Model {
+    let source = Source {
+        name: "compose.yaml".to_string(),
+        text: text.to_string(),
+    };
+    let (loaded, model) = load_model(&[source], options, &MemoryFiles::default(), &ModelOptions::default());
+    model.unwrap_or_else(|| panic!("{:?}", loaded.diagnostics))
 }
 
 /// Formats a diagnostic as one line: `error 3:5 path: message (help)`.

@@ -4,7 +4,7 @@ use gantry_model::DurationMs;
 use gantry_model::container::PullPolicy;
 use serde_json::{Value, json};
 
-use super::common::{line, load_texts};
+use super::common::{line, load_texts, model, options};
 
 /// Returns the services as JSON, and the diagnostics.
 fn load(text: &str) -> (Value, Vec<String>) {
@@ -32,7 +32,10 @@ fn pre_start_inherits_the_image_and_environment_and_runs_once_by_default() {
     assert_eq!(first["spec"]["image"], "i");
     assert_eq!(first["spec"]["command"], json!(["migrate", "up"]));
     assert_eq!(first["spec"]["environment"], json!({"A": "1", "B": "hook"}));
-    assert_eq!(first["spec"]["user"], Value::Null);
+    assert_eq!(
+        first["spec"]["user"],
+        services["a"]["template"]["containers"][0]["spec"]["user"]
+    );
     assert_eq!(second["spec"]["image"], "tools");
     assert_eq!(
         second["joins"],
@@ -43,6 +46,85 @@ fn pre_start_inherits_the_image_and_environment_and_runs_once_by_default() {
         (&json!(true), &Value::Null)
     );
     assert!(diagnostics.is_empty(), "{diagnostics:?}");
+}
+
+const STEP: &str = "services:
+  a:
+    build: .
+    command: serve
+    entrypoint: [tini]
+    user: web
+    read_only: true
+    memswap_limit: 128m
+    deploy: {resources: {limits: {memory: 64m}}}
+    cap_add: [CHOWN]
+    cap_drop: [ALL]
+    healthcheck: {test: ok}
+    volumes: ['data:/data:ro', /cache]
+    pre_start:
+      - {read_only: false, cap_add: [KILL], volumes: ['data:/data', 'seed:/seed'], secrets: [token]}
+volumes: {data: , seed: }
+secrets: {token: {environment: API_TOKEN}}";
+
+#[test]
+fn a_step_is_merged_over_the_container_of_its_service() {
+    let (services, diagnostics) = load(STEP);
+    assert_eq!(diagnostics, [""; 0]);
+    let main = &services["a"]["template"]["containers"][0];
+    let step = &services["a"]["template"]["init_containers"][0];
+    assert_eq!(step["resources"], main["resources"]);
+    let spec = &step["spec"];
+    for key in ["image", "entrypoint", "user", "cap_drop"] {
+        assert!(!spec[key].is_null() && spec[key] == main["spec"][key], "{key}: {spec}");
+    }
+    assert!(spec["command"].is_null() && spec["healthcheck"].is_null() && spec["read_only"] != true);
+    assert_eq!(spec["cap_add"], json!(["CHOWN", "KILL"]));
+    let mounts = spec["mounts"].as_array().expect("mounts").iter();
+    let mounts = Value::from_iter(mounts.map(|mount| json!([mount["target"], mount["read_only"]])));
+    assert_eq!(mounts, json!([["/data", false], ["/seed", false]]));
+    assert_eq!(spec["secrets"][0]["source"], "token");
+}
+
+#[test]
+fn the_model_of_a_step_loads_to_the_same_container() {
+    let model = model(STEP, &options()).document;
+    let step = |text: &str| load(text).0["a"]["template"]["init_containers"][0].clone();
+    assert_eq!(step(&model.to_string()), step(STEP), "{model:#}");
+}
+
+#[test]
+fn the_tags_of_a_step_refer_to_its_service() {
+    let text = "services: {a: {image: i, user: web, environment: {A: a}, \
+                pre_start: [{user: !reset null, environment: !override {B: b}}]}}";
+    let loaded = load_texts(&[text, "services: {a: {environment: {C: c}}}"]);
+    let services = json!(loaded.application.expect("valid").services);
+    let spec = &services["a"]["template"]["init_containers"][0]["spec"];
+    assert_eq!(
+        [&spec["user"], &spec["environment"]],
+        [&Value::Null, &json!({"B": "b"})]
+    );
+}
+
+#[test]
+fn a_step_reports_the_settings_that_it_cannot_have() {
+    for (fields, expected) in [
+        ("ports: [80]", Some("a pre_start step cannot have 'ports'")),
+        ("volume: [/a]", Some("did you mean 'volumes'?")),
+        ("network_mode: none", Some("always has the network of its service")),
+        ("hostname: other", Some("'hostname' has no effect")),
+        ("pid: 'service:b'", Some("'pid' has no effect")),
+        ("volumes: !reset []", Some("also has the 'volumes' of its service")),
+        ("hostname: own", None),
+    ] {
+        let (_, diagnostics) = load(&format!(
+            "services: {{a: {{image: i, hostname: own, volumes: [/a], pre_start: [{{{fields}}}]}}}}"
+        ));
+        assert_eq!(diagnostics.len(), expected.iter().len(), "{diagnostics:?}");
+        assert!(
+            expected.is_none_or(|part| diagnostics[0].contains(part)),
+            "{diagnostics:?}"
+        );
+    }
 }
 
 #[test]

@@ -189,6 +189,12 @@ fn services(writer: &Writer<'_>, all: &[Cursor<'_>], profiles: &[String]) -> Map
     services
 }
 
+/// Returns the services and the steps of their `pre_start`.
+fn with_steps(services: &Map<String, Value>) -> impl Iterator<Item = &Value> {
+    let steps = services.values().filter_map(|service| service["pre_start"].as_array());
+    services.values().chain(steps.flatten())
+}
+
 /// Converts the entries of a top-level mapping that the services use.
 fn resources(
     writer: &Writer<'_>,
@@ -198,7 +204,7 @@ fn resources(
     services: &Map<String, Value>,
 ) -> Map<String, Value> {
     let mut used = BTreeSet::new();
-    for service in services.values() {
+    for service in with_steps(services) {
         used.extend(keys(&service[key]));
         let lists = [&service[key], &service["build"][key]].into_iter();
         let mounts = lists.filter_map(Value::as_array).flatten();
@@ -231,7 +237,7 @@ fn resources(
 /// Returns the secrets that the backups of the services' volumes use.
 fn backup_secrets<'n>(root: &Cursor<'n>, services: &Map<String, Value>) -> Vec<&'n str> {
     let mut mounted = BTreeSet::new();
-    for service in services.values() {
+    for service in with_steps(services) {
         collect_strings(&service["volumes"], &mut mounted);
         collect_strings(&service["x-gantry"], &mut mounted);
     }

@@ -113,6 +113,7 @@ pub(super) const SERVICE: &[Field] = &[
     ("volumes_from", TEXTS),
     ("working_dir", TEXT),
     ("pre_start", Derived(convert::pre_start)),
+    ("per_replica", BOOLEAN),
     ("post_start", HOOKS),
     ("pre_stop", HOOKS),
     ("x-gantry", Fields(&[("init", AUXILIARY), ("sidecars", AUXILIARY)])),
@@ -158,14 +159,12 @@ const WATCH: &[Field] = &[
     ("initial_sync", BOOLEAN),
 ];
 
-pub(super) const HOOK: &[Field] = &[
+const HOOK: &[Field] = &[
     ("command", COMMAND),
-    ("image", TEXT),
     ("user", TEXT),
     ("privileged", BOOLEAN),
     ("working_dir", TEXT),
     ("environment", Converted(convert::variables)),
-    ("per_replica", BOOLEAN),
 ];
 
 const BLKIO: &[Field] = &[

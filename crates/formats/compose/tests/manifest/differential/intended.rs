@@ -85,6 +85,7 @@ fn normalize_service(service: &mut Value) {
     for (collection, parent, key, value) in [
         ("/volumes", "/bind", "create_host_path", json!(true)),
         ("/ports", "", "published", json!("0")),
+        ("/pre_start", "", "privileged", json!(false)),
         ("/develop/watch", "", "exec", json!({"command": null})),
         ("/deploy", "", "monitor", json!("0s")),
         ("/ulimits", "", "soft", json!(0)),

@@ -11,6 +11,7 @@ use crate::compose::canonical::shape::{Leaf, Shape, Writer, as_written, is_zero,
 use crate::compose::scalar::{pairs, text, texts};
 use crate::compose::{NETWORK_DEFAULT, build, data, devices, environment, mounts, network, ports};
 use crate::yaml::cursor::Cursor;
+use crate::yaml::merge::apply_tags;
 
 /// Removes the zero values of a mapping.
 fn without_zeros(mut value: Value) -> Value {
@@ -77,15 +78,28 @@ pub(super) fn auxiliary(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
 }
 
 pub(super) fn pre_start(writer: &Writer<'_>, service: &Cursor<'_>) -> Option<Value> {
-    let hook = |at: &Cursor<'_>| {
-        let mut fields = writer.fields(at, super::HOOK);
-        if let (false, Some(image)) = (fields.contains_key("image"), service.read("image", text)) {
-            let position = usize::from(fields.contains_key("command"));
-            fields.shift_insert(position, "image".to_string(), image.into());
+    let steps = service.get("pre_start")?;
+    Some(steps.items().iter().map(|at| step(writer, at, service)).collect())
+}
+
+/// A step of `pre_start` with its image, but without the other settings that it inherits.
+fn step(writer: &Writer<'_>, at: &Cursor<'_>, service: &Cursor<'_>) -> Value {
+    let mut own = at.node.clone();
+    apply_tags(&mut own);
+    let at = &at.with_node(&own);
+    let mut fields = writer.fields(at, super::SERVICE);
+    let is_implied = |key: &str| matches!(key, "depends_on" | "networks") && at.get(key).is_none();
+    fields.retain(|key, value| !value.is_null() && !is_implied(key));
+    for (key, shape) in super::SERVICE {
+        // A zero is usually omitted, but here it overrides the value of the service.
+        if let (Shape::Leaf(_), Some(entry), Some(_)) = (shape, at.get(key), service.get(key)) {
+            fields.entry(*key).or_insert_with(|| writer.value(&entry, shape));
         }
-        Value::from(fields)
-    };
-    Some(service.get("pre_start")?.items().iter().map(hook).collect())
+    }
+    if let Some(image) = service.read("image", text) {
+        fields.entry("image").or_insert(image.into());
+    }
+    fields.into()
 }
 
 /// Reads variables. One without a value takes it from the environment.

@@ -376,7 +376,7 @@ async fn a_viewer_reads_no_canary_except_in_names_images_hosts_and_paths() {
                 unseen.remove(pattern);
             }
             None if !sources.is_empty() => failures.push(format!("{pointer} is visible in {sources:?}")),
-            _ if pointer.starts_with("/services") && !stored.contains(&canary) => {
+            _ if (pointer.starts_with("/services") || pointer.starts_with("/jobs")) && !stored.contains(&canary) => {
                 failures.push(format!("{pointer} has no effect, so it checks nothing"));
             }
             _ => {}

@@ -229,6 +229,13 @@ services:
     x-gantry:
       cron: {schedule: "0 3 1 1 *", time_zone: UTC}
 
+jobs:
+  weekly-report:
+    image: app:v1
+    command: [report, value]
+    environment: {KEY: value}
+    triggers: {manual: true, schedule: [{cron: "0 3 1 1 *", timezone: UTC, missed_fires: one}]}
+
 networks:
   front: {name: front}
 volumes:

@@ -8,7 +8,7 @@ use gantry_diagnostics::{Diagnostic, Severity, Source};
 
 use crate::env_file::{Format, Variables, add_env_file};
 use crate::files::{Files, STDIN, manifest_text, resolve, resolve_with_home};
-use crate::options::{Options, PROJECT_NAME_VARIABLE};
+use crate::options::{JobSelection, Options, PROJECT_NAME_VARIABLE};
 
 /// Default file names, in Compose's order of preference.
 const DEFAULT_FILES: [&str; 4] = [
@@ -118,6 +118,7 @@ pub fn discover(invocation: &Invocation, files: &dyn Files) -> Result<Discovered
             base_dir,
             profiles: search.profiles(),
             services: invocation.services.clone(),
+            jobs: JobSelection::default(),
             environment: search.environment,
             no_interpolate: false,
             lenient: false,

@@ -32,6 +32,6 @@ pub use discover::{DiscoverError, Discovered, Invocation, discover};
 pub use env_file::{EnvFileError, env_file};
 pub use files::{Files, MemoryFiles, STDIN, resolve};
 pub use gantry_diagnostics::{Diagnostic, Severity, Source, Span, render};
-pub use load::{LoadResult, load, load_model, outline};
-pub use options::{COMPATIBILITY_VARIABLE, Options};
+pub use load::{LoadResult, Outline, load, load_model, outline};
+pub use options::{COMPATIBILITY_VARIABLE, JobSelection, Options};
 pub use text::{Declarations, load_text};

@@ -62,15 +62,29 @@ pub fn load_model(
     (loaded, model)
 }
 
-/// Returns the project's name and its services of all profiles. Unlike [`load`], it reads no service's files, and ignores
+/// The names in a project, of all profiles.
+#[derive(Debug, Clone)]
+pub struct Outline {
+    /// The project's name.
+    pub project: Name,
+    /// The keys of `services`.
+    pub services: BTreeSet<Name>,
+    /// The keys of `jobs`.
+    pub jobs: BTreeSet<Name>,
+}
+
+/// Returns the names in a project. Unlike [`load`], it reads no service's files, and ignores
 /// errors such as a missing variable.
 #[must_use]
-pub fn outline(sources: &[Source], options: &Options, files: &dyn Files) -> Option<(Name, BTreeSet<Name>)> {
+pub fn outline(sources: &[Source], options: &Options, files: &dyn Files) -> Option<Outline> {
     let sink = Sink::new(sources.iter().map(|source| source.name.clone()).collect());
     let (namespace, _, root) = merge_all(sources, options, &mut Sources::new(files, &sink, options))?;
     let root = Cursor::root(&root, &sink);
-    let services = root.get("services").map(|at| compose::service_names(&at));
-    Some((namespace, services.unwrap_or_default()))
+    Some(Outline {
+        project: namespace,
+        services: root.read_or_default("services", compose::service_names),
+        jobs: root.read_or_default("jobs", compose::service_names),
+    })
 }
 
 /// Receives the merged tree of a project without errors.

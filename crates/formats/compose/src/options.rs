@@ -23,10 +23,30 @@ pub struct Options {
     pub profiles: Vec<String>,
     /// The services named by the command, whose profiles are active too.
     pub services: Vec<String>,
+    /// Which of the top-level `jobs` the application has.
+    pub jobs: JobSelection,
     /// Whether to leave `${…}` as written. There is then a [`Model`](crate::Model), but no application and no validation.
     pub no_interpolate: bool,
     /// Whether problems that only prevent deployment, such as an empty image tag, are warnings. See [`crate::LoadResult::is_deployable`].
     pub lenient: bool,
     /// Whether the manifest has no directory. Set by [`load_text`](crate::load_text).
     pub is_text: bool,
+}
+
+/// Selects among the top-level `jobs` of the active profiles. The jobs that a selected one depends on are selected too.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum JobSelection {
+    /// Those with a schedule, which are deployed with the services.
+    #[default]
+    Scheduled,
+    /// Also the one with this name, if there is one, without its schedule.
+    Run(String),
+    /// All, for a command that does not apply the application.
+    All,
+}
+
+impl JobSelection {
+    pub(crate) fn runs(&self, job: &str) -> bool {
+        matches!(self, Self::Run(name) if name == job)
+    }
 }

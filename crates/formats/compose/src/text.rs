@@ -15,8 +15,9 @@ use crate::options::Options;
 use crate::yaml::cursor::Cursor;
 
 /// The top-level keys that declare objects, each with the word by which errors name such an object.
-const SECTIONS: [(&str, &str); 5] = [
+const SECTIONS: [(&str, &str); 6] = [
     ("services", "service"),
+    ("jobs", "service"),
     ("configs", "config"),
     ("secrets", "secret"),
     ("volumes", "volume"),

@@ -64,6 +64,27 @@ volumes:
   data:
 "#;
 
+const JOBS: &str = r#"
+name: shop
+x-base: &base { image: "busybox:v1", stop_grace_period: 0s, volumes: ["data:/data"] }
+services:
+  db: { <<: *base, command: [httpd, -f, -h, /data] }
+jobs:
+  migrate: { <<: *base, command: [sh, -c, 'echo migrated >> /data/index.html'], triggers: { manual: true } }
+  seed:
+    <<: *base
+    command: [sh, -c, 'pwd; until wget -qO- http://shop_db_1/; do sleep 0.1; done']
+    depends_on: { db: { condition: service_started }, migrate: { condition: service_completed_successfully } }
+    triggers: { manual: true }
+  backup:
+    <<: *base
+    command: [sh, -c, 'until wget -qO- 127.0.0.1; do sleep 0.1; done']
+    network_mode: service:db
+    triggers: { schedule: [{ cron: "0 3 1 1 *", timezone: Europe/Paris }] }
+volumes:
+  data:
+"#;
+
 /// A cluster and the project of its user `alice`, who works on `h1`, which is not a node.
 struct Shop {
     cluster: Cluster,
@@ -363,4 +384,30 @@ fn an_editor_acts_on_the_containers_of_services_and_on_single_replicas() {
             .lines()
             .any(|line| line.contains("task") && line.contains("stopped"))
     );
+}
+
+#[test]
+fn jobs_run_on_request_or_on_a_schedule() {
+    let shop = Shop::start();
+    shop.write("compose.yaml", JOBS);
+    let run = |script: &str| shop.sh(script).ok();
+    run("gantry compose --compatibility up --wait");
+    shop.until_services(&["backup", "db"]);
+    assert!(run("gantry cron ls").contains("Europe/Paris"));
+    let refused = shop.sh("gantry compose up -d seed").fails_with(1);
+    assert!(refused.contains("gantry compose run seed"), "{refused}");
+
+    let seeded = run("gantry compose --compatibility run --rm -w /tmp seed");
+    assert_eq!(seeded, "/tmp\nmigrated\n");
+    let restarted = run("gantry compose --dry-run restart");
+    assert!(
+        restarted.contains("db") && !restarted.contains("migrate"),
+        "{restarted}"
+    );
+    assert_eq!(run("gantry compose --compatibility run --rm backup"), "migrated\n");
+    run("gantry cron run shop/backup");
+    shop.until_prints("gantry compose logs --no-log-prefix backup | tail -1", "migrated\n");
+
+    run("gantry compose down");
+    shop.until_services(&[]);
 }

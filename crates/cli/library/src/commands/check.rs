@@ -35,13 +35,15 @@ pub fn run(global: &Global, args: &CheckArgs) -> Outcome {
         return manifest.check(global);
     }
     let read = if args.strict { manifest::read } else { manifest::inspect };
+    let mut files = args.manifest.clone();
+    files.jobs = Some(gantry_compose::JobSelection::All);
     let Manifest {
         application,
         is_deployable,
         images,
         project,
         ..
-    } = read(global, &args.manifest)?;
+    } = read(global, &files)?;
     project.warn_about_missing(&application);
     let builds: BTreeMap<_, _> = images
         .iter()

@@ -8,8 +8,8 @@ use std::sync::{Mutex, PoisonError};
 use clap::Args;
 use gantry_compose::limits::DOCUMENT_BYTES_MAX;
 use gantry_compose::{
-    COMPATIBILITY_VARIABLE, Diagnostic, DiscoverError, Discovered, Files, ImageSource, Invocation, Location, Options,
-    STDIN, Severity, Source, load,
+    COMPATIBILITY_VARIABLE, Diagnostic, DiscoverError, Discovered, Files, ImageSource, Invocation, JobSelection,
+    Location, Options, STDIN, Severity, Source, load,
 };
 use gantry_model::spec::Application;
 use gantry_model::{ApiError, Name, plural};
@@ -44,7 +44,10 @@ pub struct ManifestArgs {
     /// The services named by the command, whose profiles become active.
     #[arg(skip)]
     pub services: Vec<String>,
-    /// A manifest made from options, which overrides the files.
+    /// Which jobs are loaded. By default, [`read`] loads those with a schedule, and [`inspect`] and [`identify`] load all.
+    #[arg(skip)]
+    pub jobs: Option<JobSelection>,
+    /// Indented lines of YAML, made from options, which override the settings of the named service or job.
     #[arg(skip)]
     pub overrides: Option<String>,
 }
@@ -178,23 +181,27 @@ fn read_with(global: &Global, args: &ManifestArgs, purpose: Purpose) -> Result<M
         warnings,
     } = discover(global, args)?;
     options.lenient = purpose != Purpose::Deploy;
-    // Overriding a mistyped service would define it, and hide the mistake behind other errors.
-    let is_defined = |_: &String| {
-        let (_, defined) = gantry_compose::outline(&sources, &options, &DiskFiles).unzip();
-        let is_missing = |name: &String| {
-            defined
-                .as_ref()
-                .is_some_and(|all| all.iter().all(|defined_name| defined_name.as_str() != name))
-        };
-        !args.services.iter().any(is_missing)
-    };
-    let overrides = args.overrides.clone().filter(is_defined);
-    sources.extend(overrides.map(|text| Source {
-        name: "command line".to_string(),
-        text,
-    }));
+    options.jobs = args.jobs.clone().unwrap_or(match purpose {
+        Purpose::Deploy => JobSelection::Scheduled,
+        Purpose::Inspect | Purpose::Identify => JobSelection::All,
+    });
+    sources.extend(override_source(args, &sources, &options));
     output::diagnostics(&warnings, &[]);
     load_for(global, &sources, options, purpose)
+}
+
+/// Returns the manifest that applies [`ManifestArgs::overrides`].
+fn override_source(args: &ManifestArgs, sources: &[Source], options: &Options) -> Option<Source> {
+    let keys = args.overrides.as_ref()?;
+    let name = args.services.first()?.as_str();
+    let outline = gantry_compose::outline(sources, options, &DiskFiles)?;
+    // Overriding a mistyped service would define it, and hide the mistake behind other errors.
+    let sections = [("services", outline.services), ("jobs", outline.jobs)];
+    let (section, _) = sections.iter().find(|(_, names)| names.contains(name))?;
+    Some(Source {
+        name: "command line".to_string(),
+        text: format!("{section}:\n  {}:\n{keys}", json!(name)),
+    })
 }
 
 /// Like [`read`], for documents that are already in memory.

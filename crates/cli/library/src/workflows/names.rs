@@ -287,7 +287,7 @@ pub fn or_default_namespace(global: &Global, text: &str) -> (String, String) {
 /// The working directory has a manifest whose project is unknown.
 struct Unreadable;
 
-/// Returns the name and the services, of all profiles, of the working directory's project. Prints no diagnostics.
+/// Returns the name and the services and jobs, of all profiles, of the working directory's project. Prints no diagnostics.
 fn current_project() -> Result<Option<(Name, BTreeSet<Name>)>, Unreadable> {
     let found = match manifest::discover(&Global::default(), &ManifestArgs::default()) {
         Ok(found) => found,
@@ -295,7 +295,8 @@ fn current_project() -> Result<Option<(Name, BTreeSet<Name>)>, Unreadable> {
         Err(_) => return Err(Unreadable),
     };
     let outline = gantry_compose::outline(&found.sources, &found.options, &DiskFiles);
-    outline.map(Some).ok_or(Unreadable)
+    let outline = outline.ok_or(Unreadable)?;
+    Ok(Some((outline.project, &outline.services | &outline.jobs)))
 }
 
 /// Returns the namespace of the service or replica with this name, or `*` if there are several.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_model::Name;
 use gantry_model::spec::{DataSpec, LABEL_CONFIDENTIAL, ProxyConventions, ServiceSpec};
 
-use super::Context;
+use super::{Context, WORKLOAD_SECTIONS};
 use crate::yaml::tree::Node;
 
 /// Marks the texts of each service. They come from the entries of its containers, which may be those of other services, and of volumes.
@@ -14,8 +14,12 @@ pub(super) fn mark_services(root: &Node, services: &mut BTreeMap<Name, ServiceSp
     if let Some(volumes) = root.get("volumes") {
         context.confidential.collect(volumes, &mut of_volumes);
     }
-    let Some(entries) = root.get("services") else { return };
-    let of_middlewares = middleware_texts(root, entries, context);
+    let of_middlewares = middleware_texts(root, context);
+    let entry = |name: &str| {
+        WORKLOAD_SECTIONS
+            .iter()
+            .find_map(|section| root.get(section)?.get(name))
+    };
     for (name, spec) in services {
         if spec
             .ingress
@@ -28,7 +32,7 @@ pub(super) fn mark_services(root: &Node, services: &mut BTreeMap<Name, ServiceSp
         let mut candidates = BTreeSet::new();
         let containers = spec.template.all().map(|container| container.name.as_str());
         let names: BTreeSet<&str> = containers.chain([name.as_str()]).collect();
-        let own: Vec<&Node> = names.into_iter().filter_map(|name| entries.get(name)).collect();
+        let own: Vec<&Node> = names.into_iter().filter_map(entry).collect();
         for entry in &own {
             context.confidential.collect(entry, &mut candidates);
         }
@@ -42,9 +46,9 @@ pub(super) fn mark_services(root: &Node, services: &mut BTreeMap<Name, ServiceSp
 }
 
 /// Returns the confidential texts of all places that may define a Traefik middleware, which the router of any service can use.
-fn middleware_texts(root: &Node, services: &Node, context: &Context<'_>) -> BTreeSet<String> {
+fn middleware_texts(root: &Node, context: &Context<'_>) -> BTreeSet<String> {
     let mut places = vec![root.get("x-gantry").and_then(|extension| extension.get("traefik_file"))];
-    for service in services.entries() {
+    for service in root.get("services").map(Node::entries).unwrap_or_default() {
         places.push(service.value.get("labels"));
         places.push(service.value.get("deploy").and_then(|deploy| deploy.get("labels")));
     }

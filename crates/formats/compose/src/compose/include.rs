@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use super::build::is_remote;
 use super::environment::EnvFile;
-use super::keys;
 use super::project::resolve_extends;
-use super::rebase::rebase;
+use super::rebase::{rebase, workloads};
 use super::scalar::{non_empty_text, texts};
 use super::sources::{Scope, Sources};
+use super::{WORKLOAD_SECTIONS, keys};
 use crate::diagnostic::{Sink, Site};
 use crate::env_file::Variables;
 use crate::files::resolve;
@@ -19,7 +19,9 @@ use crate::yaml::merge::{apply_tags, merge};
 use crate::yaml::tree::{Directive, Entry, Node, Value};
 
 /// The sections imported from an included project.
-const SECTIONS: [&str; 6] = ["services", "networks", "volumes", "configs", "secrets", "models"];
+const SECTIONS: [&str; 7] = [
+    "services", "jobs", "networks", "volumes", "configs", "secrets", "models",
+];
 
 /// One entry of `include`.
 struct IncludeEntry {
@@ -33,7 +35,9 @@ pub(crate) fn merge_documents(documents: Vec<Node>, scope: Scope<'_>, sources: &
     let mut tree = None;
     for mut root in documents {
         include(&mut root, scope, sources);
-        resolve_extends(&mut root, Scope { depth: 0, ..scope }, sources)?;
+        for section in WORKLOAD_SECTIONS {
+            resolve_extends(&mut root, section, Scope { depth: 0, ..scope }, sources)?;
+        }
         tree = Some(match tree {
             Some(earlier) => merge(earlier, root, &[], sources.sink),
             None => root,
@@ -139,8 +143,8 @@ fn project(at: &Cursor<'_>, included: &IncludeEntry, outer: Scope<'_>, sources: 
 /// Resolves the uses of variables that only the included project has: `- NAME` in `environment`, and the `environment`
 /// of configs and secrets. Returns false if the result exceeds the size budget.
 fn resolve_variables(tree: &mut Node, variables: &Variables, sources: &mut Sources<'_>) -> bool {
-    for service in tree.get_mut("services").map(Node::entries_mut).unwrap_or_default() {
-        let Some(Value::List(items)) = service.value.get_mut("environment").map(|list| &mut list.value) else {
+    for service in workloads(tree) {
+        let Some(Value::List(items)) = service.get_mut("environment").map(|list| &mut list.value) else {
             continue;
         };
         for item in items {

@@ -140,14 +140,29 @@ pub(crate) fn resolve(services: &mut [ParsedService], namespace: &Name, sink: &S
                 }
             }
         }
+        if service.spec.mode.is_job() {
+            join_network(service);
+        }
+    }
+}
+
+/// A job cannot be a container in the replicas of a service, so it joins the network of the first one.
+fn join_network(job: &mut ParsedService) {
+    if let Some((other, site)) = job.shares_network_of.take() {
+        job.spec.networks = Default::default();
+        add_join(job, other, JoinKind::Network, site);
     }
 }
 
 fn join_service(service: &mut ParsedService, other: Name, kind: JoinKind, site: Site) {
     if kind == JoinKind::Network {
         service.shares_network_of = Some((other, site));
-        return;
+    } else {
+        add_join(service, other, kind, site);
     }
+}
+
+fn add_join(service: &mut ParsedService, other: Name, kind: JoinKind, site: Site) {
     let started = Dependency {
         condition: DependencyCondition::Started,
         restart: false,

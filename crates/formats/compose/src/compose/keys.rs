@@ -17,6 +17,7 @@ pub(crate) const TOP: &[Key] = &[
     ("version", Silent),
     ("name", Supported),
     ("services", Supported),
+    ("jobs", Supported),
     ("networks", Supported),
     ("volumes", Supported),
     ("configs", Supported),
@@ -147,6 +148,16 @@ pub(crate) const SERVICE: &[Key] = &[
     ("logging", Supported),
     ("develop", Supported),
     ("deploy", Supported),
+];
+
+/// What a job has besides the keys that it shares with a service.
+pub(crate) const TOP_JOB: &[Key] = &[("triggers", Supported)];
+pub(crate) const TRIGGERS: &[Key] = &[("manual", Supported), ("schedule", Supported)];
+pub(crate) const SCHEDULE: &[Key] = &[
+    ("cron", Supported),
+    ("timezone", Supported),
+    ("concurrency", Supported),
+    ("missed_fires", Supported),
 ];
 
 pub(crate) const DEVELOP: &[Key] = &[("watch", Supported)];
@@ -720,7 +731,7 @@ mod tests {
         ),
         (
             &[TOP],
-            "version name include services networks volumes secrets configs models",
+            "version name include services jobs networks volumes secrets configs models",
         ),
         (
             &[NETWORK],

@@ -20,6 +20,7 @@ mod health;
 mod image;
 mod include;
 mod ingress;
+mod jobs;
 mod joins;
 mod keys;
 mod logging;
@@ -74,6 +75,9 @@ use crate::{Files, Options};
 /// The network shared by services that have no `networks` key.
 const NETWORK_DEFAULT: &str = "default";
 
+/// The top-level mappings whose entries become services of the application. They share their names.
+const WORKLOAD_SECTIONS: [&str; 2] = ["services", "jobs"];
+
 /// The source file and environment variable of each secret that has either.
 pub(crate) type SecretSources = BTreeMap<Name, (Option<String>, Option<String>)>;
 
@@ -95,7 +99,7 @@ pub(crate) struct Context<'c> {
     /// The subnets from which services may request static addresses.
     pub subnets: ipam::Subnets,
     pub volumes: BTreeMap<Name, VolumeSpec>,
-    /// All services, active or not.
+    /// All services and jobs, active or not.
     pub service_names: BTreeSet<Name>,
     pub configs: BTreeSet<Name>,
     pub secrets: BTreeSet<Name>,
@@ -180,7 +184,8 @@ pub(crate) fn application(
     root.check_keys(keys::TOP);
     let strategy = extension::namespace_strategy(root);
     declare(root, &mut context);
-    let (mut parsed, inactive) = service::services(root, &context);
+    let (mut parsed, mut inactive) = service::services(root, &context);
+    jobs::add(root, &mut parsed, &mut inactive, &context);
     traefik::translate(root, &mut parsed, &context);
     autoscale::check_requests(root, &parsed);
     for parsed_service in &mut parsed {
@@ -239,7 +244,8 @@ fn declare(root: &Cursor<'_>, context: &mut Context<'_>) {
     context.volumes = root.read_or_default("volumes", |at| mounts::volumes(at, &namespace));
     context.configs = root.read_or_default("configs", data::names);
     context.secrets = root.read_or_default("secrets", data::names);
-    context.service_names = root.read_or_default("services", service_names);
+    let names = WORKLOAD_SECTIONS.map(|section| root.read_or_default(section, service_names));
+    context.service_names = names.into_iter().flatten().collect();
     let base = &context.options.base_dir;
     context.secret_sources = root.read_or_default("secrets", |at| build::secret_sources(at, base));
     if let Ok(name) = Name::new(NETWORK_DEFAULT) {

@@ -85,26 +85,32 @@ fn normalized(text: &str) -> String {
     name.trim_start_matches(['_', '-']).to_string()
 }
 
-/// Resolves `extends` in every service of one document. Returns `None` if the result exceeds the size budget.
-pub(super) fn resolve_extends(root: &mut Node, scope: Scope<'_>, sources: &mut Sources<'_>) -> Option<()> {
+/// Resolves `extends` in the `services` or the `jobs` of one document. Returns `None` if the result exceeds the size budget.
+pub(super) fn resolve_extends(
+    root: &mut Node,
+    section: &str,
+    scope: Scope<'_>,
+    sources: &mut Sources<'_>,
+) -> Option<()> {
     let sink = sources.sink;
-    let plan = chains(root, sink);
+    let plan = chains(root, section, sink);
     let mut done: BTreeMap<String, Node> = BTreeMap::new();
     for (name, base) in plan {
         let foreign = match &base {
             Base::SameFile(_) => None,
             Base::OtherFile { file, service } => {
                 let at_root = Cursor::root(root, sink);
-                let path = resolve(file, scope.dir);
-                let parent = at_root.read("services", |services| {
+                let path = &resolve(file, scope.dir);
+                let target = External { path, section, service };
+                let parent = at_root.read(section, |services| {
                     services.read(&name, |own| {
-                        own.read("extends", |at| external_base(at, &path, service, scope, sources))
+                        own.read("extends", |at| external_base(at, target, scope, sources))
                     })
                 });
                 Some(parent?)
             }
         };
-        let services = root.get("services");
+        let services = root.get(section);
         let own_base = |base: &str| {
             done.get(base)
                 .or_else(|| services.and_then(|services| services.get(base)))
@@ -119,19 +125,19 @@ pub(super) fn resolve_extends(root: &mut Node, scope: Scope<'_>, sources: &mut S
         if !sources.budget.take(parent.size()) {
             let site = Site {
                 place: Some(own.place),
-                path: format!("services.{name}.extends"),
+                path: format!("{section}.{name}.extends"),
             };
             sink.error(&site, "the manifest is too large after resolving 'extends'", None);
             return None;
         }
         // A tag on the whole service refers to earlier documents.
         let untagged = Node::new(own.value.clone(), own.place);
-        let mut merged = merge(parent.clone(), untagged, &["services", &name], sink);
+        let mut merged = merge(parent.clone(), untagged, &[section, &name], sink);
         merged.remove("extends");
         merged.directive = own.directive;
         done.insert(name, merged);
     }
-    for service in root.get_mut("services").map(Node::entries_mut).unwrap_or_default() {
+    for service in root.get_mut(section).map(Node::entries_mut).unwrap_or_default() {
         if let Some(merged) = done.remove(&service.key) {
             service.value = merged;
         }
@@ -139,11 +145,23 @@ pub(super) fn resolve_extends(root: &mut Node, scope: Scope<'_>, sources: &mut S
     Some(())
 }
 
+/// A service or job in another file.
+#[derive(Clone, Copy)]
+struct External<'e> {
+    path: &'e Path,
+    section: &'e str,
+    service: &'e str,
+}
+
+/// Returns the word for an entry of `services` or `jobs`.
+fn noun(section: &str) -> &str {
+    section.trim_end_matches('s')
+}
+
 /// Loads a service from another file, with its own `extends` resolved and its paths made absolute.
 fn external_base(
     at: &Cursor<'_>,
-    path: &Path,
-    service: &str,
+    External { path, section, service }: External<'_>,
     scope: Scope<'_>,
     sources: &mut Sources<'_>,
 ) -> Option<Node> {
@@ -156,23 +174,24 @@ fn external_base(
     }
     let documents = sources.open(at, path, environment)?.into_iter();
     let root = documents.reduce(|earlier, later| merge(earlier, later, &[], sources.sink));
-    let needed = root.as_ref().map(|root| required_services(root, service));
+    let needed = root.as_ref().map(|root| required_services(root, section, service));
     let Some((mut root, needed)) = root.zip(needed).filter(|(_, needed)| !needed.is_empty()) else {
         at.error(format!(
-            "cannot extend service '{service}': not found in '{}'",
+            "cannot extend {} '{service}': not found in '{}'",
+            noun(section),
             path.display()
         ));
         return None;
     };
-    keep_services(&mut root, &needed);
+    keep_services(&mut root, section, &needed);
     let dir: PathBuf = path.parent().map(Path::to_path_buf).unwrap_or_default();
     let inner = Scope {
         dir: &dir,
         environment,
         depth: depth + 1,
     };
-    resolve_extends(&mut root, inner, sources)?;
-    let mut parent = root.get("services")?.get(service)?.clone();
+    resolve_extends(&mut root, section, inner, sources)?;
+    let mut parent = root.get(section)?.get(service)?.clone();
     // Paths that need no change keep their spelling, by which env files are identified.
     if dir != scope.dir {
         rebase_service(&mut parent, &dir);
@@ -182,11 +201,11 @@ fn external_base(
 
 /// Returns the service and all services of the same file that it transitively extends. The rest of the file may be
 /// invalid.
-fn required_services(root: &Node, service: &str) -> BTreeSet<String> {
+fn required_services(root: &Node, section: &str, service: &str) -> BTreeSet<String> {
     let mut required_services = BTreeSet::new();
     let mut next = Some(service.to_string());
     while let Some(name) = next.take() {
-        let Some(node) = root.get("services").and_then(|services| services.get(&name)) else {
+        let Some(node) = root.get(section).and_then(|services| services.get(&name)) else {
             break;
         };
         if !required_services.insert(name) {
@@ -200,8 +219,8 @@ fn required_services(root: &Node, service: &str) -> BTreeSet<String> {
     required_services
 }
 
-fn keep_services(root: &mut Node, kept: &BTreeSet<String>) {
-    if let Some(Value::Map(services)) = root.get_mut("services").map(|services| &mut services.value) {
+fn keep_services(root: &mut Node, section: &str, kept: &BTreeSet<String>) {
+    if let Some(Value::Map(services)) = root.get_mut(section).map(|services| &mut services.value) {
         services.retain(|service| kept.contains(&service.key));
     }
 }
@@ -216,10 +235,10 @@ enum Base {
 }
 
 /// Returns each service with its base, ordered so that bases come first.
-fn chains(root: &Node, sink: &Sink) -> Vec<(String, Base)> {
+fn chains(root: &Node, section: &str, sink: &Sink) -> Vec<(String, Base)> {
     let root = Cursor::root(root, sink);
     let is_readable = |services: &Cursor<'_>| services.is_map() && services.node.entries().len() <= SERVICES_MAX;
-    let Some(services) = root.get("services").filter(is_readable) else {
+    let Some(services) = root.get(section).filter(is_readable) else {
         return Vec::new();
     };
     let mut bases: BTreeMap<String, Base> = BTreeMap::new();
@@ -231,8 +250,9 @@ fn chains(root: &Node, sink: &Sink) -> Vec<(String, Base)> {
         let Some(base) = base_of(&at) else { continue };
         match &base {
             Base::SameFile(name) if services.get(name).is_none() => {
-                let help = "a service of another file needs 'file'";
-                at.error_with(format!("cannot extend service '{name}': not found"), help);
+                let noun = noun(section);
+                let help = format!("a {noun} of another file needs 'file'");
+                at.error_with(format!("cannot extend {noun} '{name}': not found"), help);
             }
             Base::SameFile(_) | Base::OtherFile { .. } => {
                 bases.insert(service.key().to_string(), base);

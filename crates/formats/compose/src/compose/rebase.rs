@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use super::WORKLOAD_SECTIONS;
 use super::build::is_remote;
 use crate::bind_source::rebased;
 use crate::files::resolve;
@@ -18,7 +19,7 @@ pub(crate) fn rebase(root: &mut Node, dir: &Path) {
             });
         }
     }
-    for service in values(root, "services") {
+    for service in workloads(root) {
         field(service, "build", add_default_context);
         rebase_service(service, dir);
     }
@@ -33,7 +34,7 @@ pub(crate) fn expand_home(root: &mut Node, home: &str) {
         Some(format!("{home}{rest}"))
     };
     data_files(root, &expand);
-    values(root, "services").for_each(|service| build_paths(service, &expand));
+    workloads(root).for_each(|service| build_paths(service, &expand));
 }
 
 /// Returns the replacement of a path, if any.
@@ -158,6 +159,15 @@ fn each(node: &mut Node, change: impl FnMut(&mut Node)) {
         Value::Map(entries) => entries.iter_mut().map(|entry| &mut entry.value).for_each(change),
         Value::Null | Value::Scalar(_) => {}
     }
+}
+
+/// Returns the services and jobs of a manifest.
+pub(super) fn workloads(root: &mut Node) -> impl Iterator<Item = &mut Node> {
+    let sections = root.entries_mut().iter_mut();
+    sections
+        .filter(|section| WORKLOAD_SECTIONS.contains(&section.key.as_str()))
+        .flat_map(|section| section.value.entries_mut())
+        .map(|entry| &mut entry.value)
 }
 
 fn values<'n>(root: &'n mut Node, section: &str) -> impl Iterator<Item = &'n mut Node> + use<'n> {

@@ -23,6 +23,9 @@ macro_rules! mappings {
 const COMPOSE: &[Mapping] = mappings! {
     "" => TOP,
     "include[]" => INCLUDE,
+    "jobs.NAME" => TOP_JOB,
+    "jobs.NAME.triggers" => TRIGGERS,
+    "jobs.NAME.triggers.schedule[]" => SCHEDULE,
     "networks.NAME" => NETWORK,
     "networks.NAME.external" => EXTERNAL,
     "networks.NAME.ipam" => IPAM,

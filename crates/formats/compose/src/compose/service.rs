@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::Name;
-use gantry_model::spec::{Dependency, DependencyCondition, PortMode, ServiceSpec, UpdateOrder};
+use gantry_model::spec::{Dependency, DependencyCondition, Mode, PortMode, ServiceSpec, UpdateOrder};
 
 use super::scalar::{boolean, choice, key_name, labels, name, text};
 use super::{
-    Context, ParsedService, deploy, extension, image, ingress, keys, names, network, ports, restart, template,
+    Context, ParsedService, WORKLOAD_SECTIONS, deploy, extension, image, ingress, keys, names, network, ports, restart,
+    template,
 };
 use crate::diagnostic::Site;
 use crate::limits::{PORTS_MAX, SERVICES_MAX};
@@ -27,8 +28,11 @@ pub(crate) fn services(root: &Cursor<'_>, context: &Context<'_>) -> (Vec<ParsedS
     let mut active = Vec::new();
     let mut inactive = BTreeSet::new();
     let mut ports = 0;
+    let has_jobs = root.get("jobs").is_some();
     let Some(services) = root.get("services") else {
-        root.warn_with("no services defined", "define at least one service under 'services:'");
+        if !has_jobs {
+            root.warn_with("no services defined", "define at least one service under 'services:'");
+        }
         return (active, inactive);
     };
     let count = services.node.entries().len();
@@ -39,7 +43,7 @@ pub(crate) fn services(root: &Cursor<'_>, context: &Context<'_>) -> (Vec<ParsedS
         );
         return (active, inactive);
     }
-    let profiles = active_profiles(&services, context);
+    let profiles = active_profiles(root, context);
     let mut provided = BTreeSet::new();
     for entry in services.all_entries() {
         let Some(name) = key_name(&entry) else { continue };
@@ -49,7 +53,9 @@ pub(crate) fn services(root: &Cursor<'_>, context: &Context<'_>) -> (Vec<ParsedS
             entry.check_keys(keys::SERVICE);
             provided.insert(name);
         } else if is_active(&entry, &profiles) {
-            let parsed_service = service(&entry, name, context);
+            entry.check_keys(keys::SERVICE);
+            entry.read("deploy", |deploy| Some(deploy.check_keys(keys::DEPLOY)));
+            let parsed_service = service(&entry, name, deploy::mode(&entry), context);
             ports += parsed_service.ports.len();
             if ports > PORTS_MAX {
                 entry.error_key(format!("the services publish more than {PORTS_MAX} ports"), None);
@@ -64,7 +70,7 @@ pub(crate) fn services(root: &Cursor<'_>, context: &Context<'_>) -> (Vec<ParsedS
     for service in &mut active {
         service.spec.depends_on.retain(|name, _| !provided.contains(name));
     }
-    let has_none = active.is_empty() && services.is_map();
+    let has_none = active.is_empty() && services.is_map() && !has_jobs;
     if has_none && count == inactive.len() {
         services.warn_with(
             "no service is active",
@@ -74,14 +80,16 @@ pub(crate) fn services(root: &Cursor<'_>, context: &Context<'_>) -> (Vec<ParsedS
     (active, inactive)
 }
 
-/// Returns the requested profiles and those of the services that the command names.
-pub(super) fn active_profiles(services: &Cursor<'_>, context: &Context<'_>) -> Vec<String> {
+/// Returns the requested profiles and those of the services and jobs that the command names.
+pub(super) fn active_profiles(root: &Cursor<'_>, context: &Context<'_>) -> Vec<String> {
     let mut profiles = context.options.profiles.clone();
-    for named in &context.options.services {
-        let own = services
-            .get(named)
-            .filter(|service| !is_active(service, &context.options.profiles));
-        profiles.extend(own.iter().flat_map(profiles_of));
+    for section in WORKLOAD_SECTIONS.iter().filter_map(|key| root.get(key)) {
+        for named in &context.options.services {
+            let own = section
+                .get(named)
+                .filter(|service| !is_active(service, &context.options.profiles));
+            profiles.extend(own.iter().flat_map(profiles_of));
+        }
     }
     profiles
 }
@@ -106,12 +114,8 @@ pub(super) fn is_active(service: &Cursor<'_>, requested: &[String]) -> bool {
             .any(|profile| profile == "*" || profiles.contains(profile))
 }
 
-fn service(at: &Cursor<'_>, name: Name, context: &Context<'_>) -> ParsedService {
-    at.check_keys(keys::SERVICE);
-    if let Some(deploy) = at.get("deploy") {
-        deploy.check_keys(keys::DEPLOY);
-    }
-    let mode = deploy::mode(at);
+/// Reads a service or a job whose keys have been checked.
+pub(super) fn service(at: &Cursor<'_>, name: Name, mode: Mode, context: &Context<'_>) -> ParsedService {
     let (port_specs, port_sites): (Vec<_>, Vec<_>) = ports::ports(at).into_iter().unzip();
     let (depends_on, dependency_sites) = dependencies(at);
     let restart = restart::restart(at, mode);
@@ -178,7 +182,7 @@ fn check_order(at: &Cursor<'_>, spec: &ServiceSpec) {
 }
 
 /// Reads `depends_on` and the dependencies implied by `links`.
-fn dependencies(service: &Cursor<'_>) -> (BTreeMap<Name, Dependency>, BTreeMap<Name, Site>) {
+pub(super) fn dependencies(service: &Cursor<'_>) -> (BTreeMap<Name, Dependency>, BTreeMap<Name, Site>) {
     let mut dependencies = BTreeMap::new();
     let mut sites = BTreeMap::new();
     let mut add = |name: Name, dependency: Dependency, site: Site| {

@@ -178,15 +178,20 @@ fn locate_in_volume(violation: &Violation, application: &Application, root: &Cur
 fn locate(violation: &Violation, application: &Application, root: &Cursor<'_>, sites: &Sites) -> (Site, String) {
     let reason = violation.reason.clone();
     let (service, path) = match &violation.path.0[..] {
-        [Segment::Key(top), Segment::Key(service), path @ ..] if top == "services" && !path.is_empty() => {
-            (service.as_str(), path)
-        }
+        [Segment::Key(top), Segment::Key(service), path @ ..] if top == "services" => (service.as_str(), path),
         path => return (deepest(root, path), reason),
     };
     if let Some(site) = sites.find(service, path) {
         return (site, reason);
     }
-    let (owner, path) = container_owner(application, service, path);
+    let (mut owner, rest) = container_owner(application, service, path);
+    if root.node.get("jobs").is_some_and(|jobs| jobs.get(service).is_some()) {
+        owner[0] = Segment::Key("jobs".to_string());
+    }
+    if path.is_empty() {
+        return (deepest(root, &owner), reason);
+    }
+    let path = rest;
     let (field, sources) = SOURCES
         .iter()
         .map(|(field, sources)| (keys(field), *sources))

@@ -285,10 +285,12 @@ impl Merger<'_> {
 }
 
 fn rule_at(path: &[String]) -> Option<Rule> {
+    // A job is merged like a service.
+    let is_step = |part: &str, step: &str| part == "*" || part == step || (part, step) == ("services", "jobs");
     let fits = |pattern: &str| {
         let mut parts = pattern.split('.');
         path.iter()
-            .all(|step| parts.next().is_some_and(|part| part == "*" || part == step))
+            .all(|step| parts.next().is_some_and(|part| is_step(part, step)))
             && parts.next().is_none()
     };
     RULES.iter().find(|(pattern, _)| fits(pattern)).map(|(_, rule)| *rule)

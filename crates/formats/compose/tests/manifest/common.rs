@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use gantry_compose::{
-    Diagnostic, LoadResult, MemoryFiles, Model, ModelOptions, Options, Severity, Source, load, load_model,
+    Diagnostic, JobSelection, LoadResult, MemoryFiles, Model, ModelOptions, Options, Severity, Source, load, load_model,
 };
 
 /// The project directory, which does not exist on disk.
@@ -21,6 +21,7 @@ pub fn options() -> Options {
     Options {
         project_name: None,
         services: Vec::new(),
+        jobs: JobSelection::Scheduled,
         no_interpolate: false,
         lenient: false,
         is_text: false,

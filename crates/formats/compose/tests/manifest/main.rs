@@ -11,6 +11,7 @@ mod discovery;
 mod errors;
 mod files;
 mod ingress;
+mod jobs;
 mod joins;
 mod keys;
 mod limits;

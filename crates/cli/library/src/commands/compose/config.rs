@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 
 use clap::Args;
-use gantry_compose::{Model, ModelOptions, Variable, load_model};
+use gantry_compose::{JobSelection, Model, ModelOptions, Variable, load_model};
 use gantry_model::ApiError;
 use serde_json::{Value, json};
 
@@ -128,6 +128,7 @@ pub fn run(global: &Global, files: &ManifestArgs, args: &ConfigArgs) -> Outcome 
     files.services.clone_from(&args.selected);
     let mut found = manifest::discover(global, &files)?;
     found.options.lenient = true;
+    found.options.jobs = JobSelection::All;
     found.options.no_interpolate = args.no_interpolate || args.listing.variables;
     let form = ModelOptions {
         keep_env_files: args.no_env_resolution,
@@ -137,7 +138,7 @@ pub fn run(global: &Global, files: &ManifestArgs, args: &ConfigArgs) -> Outcome 
     output::diagnostics(&found.warnings, &[]);
     output::diagnostics(&loaded.diagnostics, &loaded.sources);
     let model = model.ok_or(Failure::REPORTED)?;
-    let services = model.services();
+    let services = [model.services(), model.names("jobs")].concat();
     if let Some(name) = args.selected.iter().find(|name| !services.contains(&name.as_str())) {
         let error = ApiError::not_found(name.as_str(), "no such service in the project");
         return Err(error

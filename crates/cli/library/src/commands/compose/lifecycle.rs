@@ -2,6 +2,7 @@
 
 use clap::Args;
 use gantry_client::Client;
+use gantry_compose::JobSelection;
 use gantry_model::object::Service;
 use gantry_model::{ApiError, DurationMs, Name};
 
@@ -11,6 +12,7 @@ use super::project::{Project, preview};
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
 use crate::output;
+use crate::workflows::manifest::ManifestArgs;
 use crate::workflows::project::selection::{self, Names, Services, strings};
 use crate::workflows::project::{StopTimeout, request_start, restart_services, stop_services};
 use crate::workflows::wait::{Goal, Tracker};
@@ -87,8 +89,10 @@ struct Target {
 }
 
 impl Target {
-    async fn open(global: &Global, options: &ProjectOptions, named: &[String]) -> Result<Self, Failure> {
-        let project = Project::select(global, &options.files_for(named))?;
+    /// A command that starts services must select only the jobs that `up` does, or it would run those that a `run` has left behind.
+    async fn open(global: &Global, mut files: ManifestArgs, jobs: JobSelection) -> Result<Self, Failure> {
+        files.jobs = Some(jobs);
+        let project = Project::select(global, &files)?;
         let client = Client::open(&project.global).await?;
         let mut deployed = selection::deployed(&client, &project.namespace).await?;
         deployed.retain(|service| !service.deleting);
@@ -148,7 +152,7 @@ impl Target {
 
 /// Starts stopped services.
 pub async fn start(global: &Global, options: &ProjectOptions, args: &StartArgs) -> Outcome {
-    let target = Target::open(global, options, &args.services).await?;
+    let target = Target::open(global, options.files_for(&args.services), JobSelection::Scheduled).await?;
     let services = target.services();
     let namespace = &target.project.namespace;
     let names = target.existing(
@@ -172,7 +176,7 @@ pub async fn start(global: &Global, options: &ProjectOptions, args: &StartArgs) 
 
 /// Stops services.
 pub async fn stop(global: &Global, options: &ProjectOptions, args: &StopArgs) -> Outcome {
-    let target = Target::open(global, options, &args.services).await?;
+    let target = Target::open(global, options.files_for(&args.services), JobSelection::All).await?;
     let Some(named) = target
         .without_guests(Action::Stop(args.timeout), &args.services, options)
         .await?
@@ -196,7 +200,7 @@ pub async fn stop(global: &Global, options: &ProjectOptions, args: &StopArgs) ->
 
 /// Stops and starts the replicas of services, in a rollout.
 pub async fn restart(global: &Global, options: &ProjectOptions, args: &RestartArgs) -> Outcome {
-    let target = Target::open(global, options, &args.services).await?;
+    let target = Target::open(global, options.files_for(&args.services), JobSelection::Scheduled).await?;
     let services = target.services();
     let namespace = &target.project.namespace;
     let Some(named) = target

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use gantry_client::{Client, Engine, Query, Update};
+use gantry_compose::JobSelection;
 use gantry_env::{Env, System};
 use gantry_model::container::PullPolicy;
 use gantry_model::object::{Replica, Service, ServiceStatus};
@@ -175,6 +176,7 @@ async fn deploy(
     progress: progress::Mode,
 ) -> Result<(Deployment, Name), Failure> {
     let unchanged = files.clone();
+    files.jobs = Some(JobSelection::Run(args.words[0].clone()));
     files.overrides = args.overrides(global, &files)?;
     let manifest = manifest::read(global, &files)?;
     let declared = &manifest.application.services;
@@ -224,7 +226,7 @@ fn job_name(service: &Name, random: u64) -> Name {
 }
 
 impl RunArgs {
-    /// Returns a manifest for the options that have the syntax of a key, so that they are read and merged like an override file.
+    /// Returns YAML for the options that have the syntax of a key, so that they are read and merged like an override file.
     fn overrides(&self, global: &Global, files: &ManifestArgs) -> Result<Option<String>, Failure> {
         let mut volumes = self.volume.clone();
         for volume in volumes.iter_mut().filter(|volume| volume.starts_with('.')) {
@@ -249,7 +251,7 @@ impl RunArgs {
                 keys.push_str(&format!("    {key} {}\n", value.to_string().replace('$', "$$")));
             }
         }
-        Ok((!keys.is_empty()).then(|| format!("services:\n  {}:\n{keys}", json!(self.words[0]))))
+        Ok((!keys.is_empty()).then_some(keys))
     }
 
     /// Returns the variables of the files, overridden by `--env`.

@@ -66,7 +66,7 @@ pub fn require_services(application: &Application) -> Result<(), ApiError> {
     }
     let object = format!("project {}", application.namespace);
     let error = ApiError::invalid(object, "no service is active");
-    Err(error.hint("define a service, or activate a profile with --profile"))
+    Err(error.hint("define a service, activate a profile with --profile, or start a job with `gantry compose run`"))
 }
 
 impl Prepared {

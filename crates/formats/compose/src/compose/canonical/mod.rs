@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 
 use self::shape::{Field, Writer, as_written};
 use super::scalar::texts;
-use super::{Context, NETWORK_DEFAULT, service};
+use super::{Context, NETWORK_DEFAULT, WORKLOAD_SECTIONS, service};
 use crate::diagnostic::Sink;
 use crate::yaml::cursor::Cursor;
 use crate::yaml::interpolate::{Operator, references};
@@ -70,15 +70,17 @@ impl Model {
         keys(&self.document[section]).collect()
     }
 
-    /// Returns the image of each service. As in Compose, a built image defaults to `PROJECT-SERVICE`.
+    /// Returns the image of each service and job. As in Compose, a built image defaults to `PROJECT-SERVICE`.
     #[must_use]
     pub fn images(&self) -> Vec<String> {
         let project = self.document["name"].as_str().unwrap_or_default();
-        let image = |name: &str| match self.document["services"][name]["image"].as_str() {
+        let image = |section: &str, name: &str| match self.document[section][name]["image"].as_str() {
             Some(image) => image.to_string(),
             None => format!("{project}-{name}").to_lowercase(),
         };
-        self.services().into_iter().map(image).collect()
+        let of_services = self.services().into_iter().map(|name| image("services", name));
+        let of_jobs = self.names("jobs").into_iter().map(|name| image("jobs", name));
+        of_services.chain(of_jobs).collect()
     }
 
     /// Returns the names of the services, each after those that it depends on.
@@ -119,15 +121,17 @@ pub(crate) fn model(root: &Node, context: &Context<'_>, options: &ModelOptions) 
         context: &context,
         options,
     };
-    let section = root.get("services");
-    let all = section.as_ref().map(Cursor::all_entries).unwrap_or_default();
-    let active = section.as_ref().map(|at| service::active_profiles(at, &context));
-    let services = services(&writer, &all, &active.unwrap_or_default());
+    let sections = WORKLOAD_SECTIONS.map(|key| root.get(key));
+    let all: Vec<_> = sections.iter().flatten().flat_map(Cursor::all_entries).collect();
+    let services = services(&writer, &all, &service::active_profiles(root, &context));
     let mut document = Map::new();
     document.insert("name".to_string(), context.namespace.as_str().into());
     let resources = RESOURCES.map(|(key, table)| (key, resources(&writer, root, key, table, &services)));
+    let is_job = |name: &str| root.node.get("jobs").is_some_and(|jobs| jobs.get(name).is_some());
+    let (jobs, services): (Map<_, _>, Map<_, _>) = services.into_iter().partition(|(name, _)| is_job(name));
     document.insert("services".to_string(), services.into());
-    for (key, declared) in resources.into_iter().filter(|(_, declared)| !declared.is_empty()) {
+    let others = std::iter::once(("jobs", jobs)).chain(resources);
+    for (key, declared) in others.filter(|(_, declared)| !declared.is_empty()) {
         document.insert(key.to_string(), declared.into());
     }
     document.extend(extensions(root, &context));
@@ -169,7 +173,7 @@ fn variables(project: &Value) -> BTreeMap<String, Variable> {
     variables
 }
 
-/// Converts the services that the command names and their dependencies, or else the active ones.
+/// Converts the services and jobs that the command names and their dependencies, or else the active ones.
 fn services(writer: &Writer<'_>, all: &[Cursor<'_>], profiles: &[String]) -> Map<String, Value> {
     let is_active = |at: &&Cursor<'_>| !writer.interpolates() || service::is_active(at, profiles);
     let active: BTreeMap<_, _> = all.iter().filter(is_active).map(|at| (at.key(), at)).collect();

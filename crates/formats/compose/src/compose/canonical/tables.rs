@@ -22,10 +22,16 @@ const ULIMITS: Shape = Named(&Short(
 ));
 const THROTTLES: Shape = List(&Fields(&[("path", TEXT), ("rate", SIZE)]));
 const DATA_MOUNTS: Shape = List(&Short(convert::short_data_mount, DATA_MOUNT));
+const SCHEDULES: Shape = List(&Short(convert::short_schedule, &[("cron", TEXT), ("timezone", TEXT)]));
 const HOOKS: Shape = List(&Fields(HOOK));
 
+/// Also the keys of a job and of a `pre_start` step.
 pub(super) const SERVICE: &[Field] = &[
     ("profiles", TEXTS),
+    (
+        "triggers",
+        Fields(&[("manual", Kept(&BOOLEAN)), ("schedule", SCHEDULES)]),
+    ),
     ("annotations", PAIRS),
     ("attach", Kept(&BOOLEAN)),
     ("build", Kept(&Short(convert::short_build, BUILD))),

@@ -37,6 +37,10 @@ pub(super) fn non_empty_texts(_: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> 
     texts(at).map(Value::from)
 }
 
+pub(super) fn short_schedule(_: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    Some(json!({"cron": text(at)?}))
+}
+
 pub(super) fn pull_policy(_: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
     (text(at)? == "if_not_present").then(|| "missing".into())
 }

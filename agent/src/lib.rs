@@ -60,6 +60,7 @@ use gantry_proto::api::upgrade_server::UpgradeServer;
 use gantry_proto::internal::node_agent_server::NodeAgentServer;
 use gantry_proto::internal::recovery_server::RecoveryServer;
 use gantry_rpc::keyed_limiter::KeyedLimiter;
+use gantry_rpc::local_address::listen_address;
 use gantry_rpc::task::{self, JoinSetExt};
 use gantry_rpc::{Channels, Credentials, PodListener, ServeOptions, ServerPool, WithLimits};
 use gantry_upgrade::Upgrader;
@@ -118,7 +119,7 @@ pub use workers::run_worker;
 /// # Errors
 /// Fails if the agent cannot start (invalid configuration, no identity, directories in use), the cluster rejects the
 /// node, or one of its tasks fails.
-pub async fn run(config: AgentConfig, stop: CancellationToken) -> Result<(), ApiError> {
+pub async fn run(mut config: AgentConfig, stop: CancellationToken) -> Result<(), ApiError> {
     config.check()?;
     capacity::raise_file_limit(&config)?;
     if gantry_upgrade::is_on_trial() {
@@ -130,7 +131,7 @@ pub async fn run(config: AgentConfig, stop: CancellationToken) -> Result<(), Api
         let versions = config.versions;
         blocking(move || Disk::open(&data_dir, &run_dir, versions)).await?
     };
-    let listener = listen(config.listen).await?;
+    let mut listener = listen(config.listen).await?;
     let name = match &config.name {
         Some(name) => name.clone(),
         None => capacity::host_name()?,
@@ -138,6 +139,13 @@ pub async fn run(config: AgentConfig, stop: CancellationToken) -> Result<(), Api
     let joined = stop.run_until_cancelled(identity::establish(&config, &disk, &name));
     let Some(member) = joined.await else { return Ok(()) };
     let member = member?;
+    // The advertised address may follow from the servers, which are known only now.
+    let address = listen_address(config.listen, &identity::advertised(&config, &member.servers)?);
+    if address != config.listen {
+        drop(listener);
+        listener = listen(address).await?;
+        config.listen = address;
+    }
     offline::claim(&config);
     let scope = CancellationToken::new();
     let agent = Agent::assemble(config.clone(), disk, name, member, scope.clone()).await?;

@@ -1,7 +1,7 @@
 //! Receives UDP announcements of a new leader. Without them, an agent whose server hangs or is down could take a long
 //! time to notice.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 
 use gantry_rpc::udp_heartbeat::LEADER_ANNOUNCEMENT;
 use tokio::net::UdpSocket;
@@ -18,7 +18,7 @@ impl LeaderAnnouncements {
         let Ok(address) = address.parse::<SocketAddr>() else {
             return Self { socket: None };
         };
-        let anywhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, address.port()));
+        let anywhere = gantry_rpc::local_address::wildcard_like(address);
         let bound = UdpSocket::bind([address, anywhere].as_slice()).await;
         if let Err(error) = &bound {
             tracing::info!(%error, %address, "failed to bind the UDP port for leader announcements");

@@ -1,6 +1,6 @@
 //! The agent's identity: loaded from disk, or issued by the cluster in exchange for a join token.
 
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use gantry_pki::{Identity, RetrySecret};
 use gantry_proto::api::EnrollReply;
 use gantry_proto::internal::session_client::SessionClient;
 use gantry_proto::internal::{LocateImageRequest, PingRequest};
+use gantry_rpc::local_address::route_to;
 use gantry_rpc::renewal::Authority;
 use gantry_rpc::status::{Rejection, is_lost_identity};
 use gantry_rpc::{
@@ -267,15 +268,10 @@ pub(crate) fn advertised(config: &AgentConfig, servers: &[String]) -> Result<Str
     let server = servers
         .first()
         .ok_or_else(|| unknown("failed to determine the local address".to_string()))?;
-    // Connecting a UDP socket sends nothing; it only makes the kernel choose a route.
-    let local = UdpSocket::bind(("0.0.0.0", 0)).and_then(|socket| {
-        socket.connect(server)?;
-        socket.local_addr()
-    });
-    let local = local.map_err(|error| {
+    let route = route_to(server.as_str()).map_err(|error| {
         unknown(format!(
             "failed to determine the local address towards {server}: {error}"
         ))
     })?;
-    Ok(SocketAddr::new(local.ip(), config.listen.port()).to_string())
+    Ok(SocketAddr::new(route.source, config.listen.port()).to_string())
 }

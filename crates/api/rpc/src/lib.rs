@@ -25,6 +25,7 @@ pub mod limiter;
 mod limits;
 mod liveness;
 mod local;
+pub mod local_address;
 mod paced;
 mod pool;
 pub mod renewal;

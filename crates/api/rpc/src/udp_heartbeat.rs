@@ -7,12 +7,14 @@
 //! **Invariant:** UDP heartbeats are only an optimization. The server reports whether it receives them, and while it
 //! does not, heartbeats are sent over the session.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 
 use gantry_proto::internal;
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 use tokio::net::{UdpSocket, lookup_host};
+
+use crate::local_address::wildcard_like;
 
 /// The datagram that a new leader sends to an agent that has not connected to it. It is unauthenticated, so the agent
 /// only asks its current server whether it still leads, and disconnects if there is no response.
@@ -86,10 +88,7 @@ impl UdpHeartbeat {
     pub async fn open(address: &str, offer: Option<&internal::UdpHeartbeatOffer>) -> Option<Self> {
         let offer = offer?;
         let server = lookup_host(address).await.ok()?.next()?;
-        let own: SocketAddr = match server {
-            SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-            SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-        };
+        let own = wildcard_like(SocketAddr::new(server.ip(), 0));
         let socket = UdpSocket::bind(own).await.ok()?;
         socket.connect(server).await.ok()?;
         Some(Self {

@@ -29,7 +29,7 @@ pub struct AgentArgs {
     /// Directory for runtime state that does not need to survive a reboot
     #[arg(long, value_name = "DIR", default_value = AGENT_RUN_DIR)]
     run_dir: PathBuf,
-    /// Address to listen on
+    /// Address to listen on; 0.0.0.0 includes IPv6 if the advertised address is IPv6
     #[arg(long, value_name = "ADDRESS:PORT", default_value_t = SocketAddr::from(([0, 0, 0, 0], AGENT_PORT)))]
     listen: SocketAddr,
     /// Address advertised to servers and other nodes [default: the local address used to reach a server]

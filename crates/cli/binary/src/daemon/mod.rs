@@ -5,7 +5,7 @@ pub mod data_owner;
 pub mod helpers;
 pub mod server;
 
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
@@ -14,6 +14,7 @@ use gantry_cli_library::output::style;
 use gantry_cli_library::prompt::read_token;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_pki::Identity;
+use gantry_rpc::local_address::{default_source, route_to};
 use gantry_telemetry::TraceExporter;
 use gantry_upgrade::{RELEASE_KEYS_FILE, RemoteUpgrade};
 use nix::unistd::Group;
@@ -31,9 +32,6 @@ pub const AGENT_DIR: &str = "/var/lib/gantry/agent";
 pub const DEV_CONTEXT: &str = "dev-context";
 /// Exit code after a forced shutdown, as shells report for SIGINT.
 const EXIT_INTERRUPTED: i32 = 130;
-
-/// An address in the documentation range (RFC 5737), used only to look up the default route. Nothing is sent to it.
-const ROUTE_PROBE_ADDRESS: &str = "192.0.2.1:9";
 
 // Options for joining a cluster, needed only on the first start.
 #[derive(Debug, Clone, Default, Args)]
@@ -226,14 +224,9 @@ pub fn advertised(listen: SocketAddr, servers: &[String]) -> String {
 /// Returns the local address used to reach the first routable server, falling back to the default route and then to
 /// loopback.
 pub fn local_address(servers: &[String], port: u16) -> String {
-    let toward = |target: &str| {
-        let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
-        socket.connect(target).ok()?;
-        socket.local_addr().ok()
-    };
-    let targets = servers.iter().map(String::as_str).chain([ROUTE_PROBE_ADDRESS]);
-    let found = targets.into_iter().find_map(toward);
-    let ip = found.map_or(IpAddr::from([127, 0, 0, 1]), |address| address.ip());
+    let towards_server = servers.iter().find_map(|server| route_to(server.as_str()).ok());
+    let found = towards_server.map(|route| route.source).or_else(default_source);
+    let ip = found.unwrap_or(IpAddr::from([127, 0, 0, 1]));
     SocketAddr::new(ip, port).to_string()
 }
 

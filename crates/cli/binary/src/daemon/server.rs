@@ -26,7 +26,7 @@ pub struct ServerArgs {
     /// Server data directory
     #[arg(long, value_name = "DIR", default_value = daemon::SERVER_DIR)]
     data_dir: PathBuf,
-    /// Address to listen on
+    /// Address to listen on; 0.0.0.0 includes IPv6 if the advertised address is IPv6
     #[arg(long, value_name = "ADDRESS:PORT", default_value_t = SocketAddr::from(([0, 0, 0, 0], SERVER_PORT)))]
     listen: SocketAddr,
     /// Address advertised to other machines [default: the previous value, or this machine's address and the listen
@@ -118,11 +118,12 @@ pub async fn run(args: ServerArgs) -> Outcome {
         checked.inspect_err(gantry_upgrade::report_trial_error)?;
     }
     let servers = join.as_ref().map(|(servers, _)| servers.clone()).unwrap_or_default();
+    let advertise = advertised(&args, &servers);
     let config = ServerConfig {
-        advertise: advertised(&args, &servers),
+        listen: gantry_rpc::local_address::listen_address(args.listen, &advertise),
+        advertise,
         is_advertise_detected: args.advertise.is_none() && AdvertisedFile::of(&args.data_dir).read().is_none(),
         data_dir: args.data_dir,
-        listen: args.listen,
         backups: args.backups.into_schedule(),
         machine_pools: distinct(args.machine_pool)?,
         snapshot_entries: args.snapshot_entries,

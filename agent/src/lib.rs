@@ -425,7 +425,8 @@ impl Agent {
             return Ok(());
         };
         let port = listener.local_addr().map_or(AGENT_PORT, |address| address.port());
-        let host_ports = HostPorts::new(member.servers.clone(), port, member.local_run_dir.clone());
+        let families = network::host_ports::address_families(&self.node_info.address);
+        let host_ports = HostPorts::new(member.servers.clone(), port, member.local_run_dir.clone(), families);
         tasks.running.spawn_boxed(supervisor.run());
         tasks.running.spawn_boxed(self.service.moves.clone().run());
         tasks.spawn(datapath.with_host_ports(host_ports).run());

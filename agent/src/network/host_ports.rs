@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use gantry_datapath::{HostSocket, LocalNetwork, RecentListeners, local_addresses};
@@ -15,7 +15,7 @@ use gantry_model::assignment::FrontendAssignment;
 use gantry_model::object::{NodeCondition, PortConflict};
 use gantry_model::spec::{PortMode, Protocol};
 use gantry_model::system_ports::pod_port;
-use gantry_netplan::{Host, HostListener, NodeNetwork};
+use gantry_netplan::{AddressFamilies, Host, HostListener, NodeNetwork};
 use gantry_rpc::ServerPool;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
@@ -68,8 +68,12 @@ struct Claim {
 
 impl HostPorts {
     /// Creates an observer that also keeps containers away from `servers` and from the agent's own port.
-    pub(crate) fn new(servers: ServerPool, agent_port: u16, local_run_dir: PathBuf) -> Self {
+    pub(crate) fn new(servers: ServerPool, agent_port: u16, local_run_dir: PathBuf, families: AddressFamilies) -> Self {
         Self {
+            host: Host {
+                families,
+                ..Host::default()
+            },
             control: Some((servers, agent_port)),
             local_run_dir: Some(local_run_dir),
             ..Self::default()
@@ -130,6 +134,7 @@ impl HostPorts {
             runs_ingress: runs_ingress(shared),
             is_ingress_draining: shared.cluster_view.load().is_ingress_draining(),
             api_server: self.api_server(shared),
+            families: self.host.families,
             routed_networks: shared.dynamic_info.borrow().routed_networks.clone(),
         };
         let conflicts: BTreeSet<PortConflict> = claims
@@ -230,6 +235,16 @@ impl Claim {
             protocol: self.protocol,
             address: Some(bound).filter(|address| !address.is_unspecified()),
         })
+    }
+}
+
+/// Returns the address families of this node, which advertises `address`.
+pub(crate) fn address_families(address: &str) -> AddressFamilies {
+    match address.parse() {
+        Ok(SocketAddr::V6(_)) => AddressFamilies::AdvertisesIpv6,
+        // The boot option `ipv6.disable=1` removes this directory.
+        _ if !Path::new("/proc/sys/net/ipv6").exists() => AddressFamilies::Ipv4Only,
+        _ => AddressFamilies::AdvertisesIpv4,
     }
 }
 

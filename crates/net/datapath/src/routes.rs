@@ -3,7 +3,7 @@
 //! **Invariant:** Gantry's routes have a dedicated protocol number; no other route is changed or removed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use futures::TryStreamExt;
 use gantry_model::net::Ipv4Net;
@@ -38,6 +38,8 @@ pub(crate) type PathMtus = BTreeMap<Ipv4Net, u32>;
 pub(crate) enum Target {
     /// Via another node.
     Via(IpAddr),
+    /// Via the IPv6 address of another node, with this source address. The link may have no IPv4 address to offer.
+    ViaIpv6(Ipv6Addr, Ipv4Addr),
     /// Directly out of a link, with this source address.
     Link(u32, Ipv4Addr),
     /// Out of a link, such as the VXLAN link, to a gateway that needs no route of its own, with this source address.
@@ -212,7 +214,7 @@ impl Links {
             IpAddr::V4(address) => RouteMessageBuilder::<Ipv4Addr>::new()
                 .destination_prefix(address, 32)
                 .build(),
-            IpAddr::V6(address) => RouteMessageBuilder::<std::net::Ipv6Addr>::new()
+            IpAddr::V6(address) => RouteMessageBuilder::<Ipv6Addr>::new()
                 .destination_prefix(address, 128)
                 .build(),
         };
@@ -253,13 +255,21 @@ impl Links {
         Ok(networks)
     }
 
-    /// Returns the output links of the default routes.
+    /// Returns the output links of the default routes, which are those of IPv6 on a machine that has none for IPv4.
     pub(crate) async fn default_links(&self) -> Result<BTreeSet<u32>, NetworkError> {
-        let routes = self.ipv4_routes().await?;
-        let is_default = |route: &&RouteMessage| {
-            route.header.destination_prefix_length == 0 && route.header.table == RouteHeader::RT_TABLE_MAIN
+        let links_of = |routes: &[RouteMessage]| -> BTreeSet<u32> {
+            let is_default = |route: &&RouteMessage| {
+                route.header.destination_prefix_length == 0 && route.header.table == RouteHeader::RT_TABLE_MAIN
+            };
+            routes.iter().filter(is_default).filter_map(output_link).collect()
         };
-        Ok(routes.iter().filter(is_default).filter_map(output_link).collect())
+        let ipv4 = links_of(&self.ipv4_routes().await?);
+        if !ipv4.is_empty() {
+            return Ok(ipv4);
+        }
+        // A kernel without IPv6 rejects this request.
+        let routes = self.list_routes(RouteMessageBuilder::<Ipv6Addr>::new().build()).await;
+        Ok(links_of(&routes.unwrap_or_default()))
     }
 
     /// Returns the next hops of the default routes.
@@ -283,6 +293,7 @@ impl Links {
         match target {
             Target::Via(IpAddr::V4(via)) => route.gateway(via).build(),
             Target::Via(IpAddr::V6(via)) => route.via(via).build(),
+            Target::ViaIpv6(via, source) => route.via(via).pref_source(source).build(),
             Target::Link(index, source) => {
                 let route = route.output_interface(index).scope(RouteScope::Link);
                 route.pref_source(source).build()
@@ -323,6 +334,7 @@ fn parse(route: &RouteMessage) -> Option<(Ipv4Net, Target)> {
         Some(IpAddr::V4(gateway)) if is_tunnel => {
             Target::Tunnel(output_link(route)?, gateway, source.unwrap_or(Ipv4Addr::UNSPECIFIED))
         }
+        Some(IpAddr::V6(via)) if let Some(source) = source => Target::ViaIpv6(via, source),
         Some(via) => Target::Via(via),
         None if route.header.kind == RouteType::Unreachable => Target::Unreachable,
         None => Target::Link(output_link(route)?, source.unwrap_or(Ipv4Addr::UNSPECIFIED)),

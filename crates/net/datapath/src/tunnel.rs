@@ -43,7 +43,7 @@ pub(crate) struct Tunnels {
     reachability: Arc<ArcSwapOption<PeerReachability>>,
     /// `None` until the previous agent's path MTUs have been read from its routes.
     limits: Arc<ArcSwapOption<PathMtus>>,
-    /// Next hops of the routes to other nodes' replicas, except for nodes that use the direct transport.
+    /// Next hops of the routes to other nodes' replicas, except for nodes that are reached directly over IPv4.
     targets: ArcSwap<BTreeMap<Ipv4Net, Target>>,
     /// `None` until the transports have been chosen.
     filter: ArcSwapOption<TunnelFilter>,
@@ -197,8 +197,6 @@ impl Tunnels {
         let targets = self.probe_targets.borrow();
         let paths = targets.link_mtus.iter().filter_map(|(end, link_mtu)| {
             let transport = *targets.transports.get(end)?;
-            // Without encryption, a node that has only an IPv6 address has no tunnel.
-            let has_tunnel = transport != PeerTransport::Direct || end.node.is_ipv4();
             let is_silent = reachability
                 .as_ref()
                 .is_some_and(|known| !known.by_tunnel.contains(&end.subnet));
@@ -212,7 +210,7 @@ impl Tunnels {
                 } else {
                     transport
                 },
-                is_tunnel_down: has_tunnel && is_silent,
+                is_tunnel_down: is_silent,
                 path_mtu: limits.get(&end.subnet).copied(),
                 link_mtu: *link_mtu,
             })
@@ -258,7 +256,10 @@ impl Tunnels {
         let source = plan.gateway.address;
         let targets = desired.transports.iter().filter_map(|(end, transport)| {
             let target = match transport {
-                PeerTransport::Direct => return None,
+                PeerTransport::Direct => match end.node {
+                    IpAddr::V4(_) => return None,
+                    IpAddr::V6(node) => Target::ViaIpv6(node, source),
+                },
                 PeerTransport::Vxlan => Target::Tunnel(vxlan?, end.gateway, source),
                 PeerTransport::WireGuard => encrypted.map_or(Target::Unreachable, |link| Target::Link(link, source)),
                 PeerTransport::Blocked => Target::Unreachable,
@@ -304,12 +305,14 @@ impl Tunnels {
             let can_encrypt = self.encrypted.can_reach(&end, plan);
             // Used while there is no route to the node. One may appear at any time and lead through a router.
             let may_be_routed = can_encrypt && applied.transports.get(&end) != Some(&PeerTransport::Direct);
+            // Plain packets would come from an address that the peer does not know. WireGuard needs only one node to reach the other.
+            let shares_family = plan.shares_family_with(&end);
             let between = PeerPath {
-                is_same_subnet: !links.is_behind_router(end.node).await?.unwrap_or(may_be_routed),
+                is_same_subnet: shares_family && !links.is_behind_router(end.node).await?.unwrap_or(may_be_routed),
                 drops_direct: reachability.direct_broken.contains(&end.subnet),
                 can_encrypt,
                 is_in_kernel: self.status().is_in_kernel && plan.kernel_wireguard.contains(&end.subnet),
-                supports_vxlan: end.node.is_ipv4(),
+                supports_vxlan: shares_family && end.node.is_ipv4(),
             };
             let state = PeerState {
                 can_encrypt,
@@ -371,11 +374,11 @@ impl Tunnels {
             if applied.transports.get(end) == Some(transport) && has_same_mtu && is_healthy(end) {
                 continue;
             }
-            let to = match (transport, end.node) {
+            let to = match transport {
                 // VXLAN inside WireGuard, because WireGuard only lets a node send from its own addresses.
-                (PeerTransport::WireGuard, _) => end.gateway,
-                (PeerTransport::Direct | PeerTransport::Vxlan, IpAddr::V4(node)) => node,
-                (PeerTransport::Blocked, _) | (_, IpAddr::V6(_)) => continue,
+                PeerTransport::WireGuard => end.gateway,
+                PeerTransport::Direct | PeerTransport::Vxlan => end.plain_endpoint(),
+                PeerTransport::Blocked => continue,
             };
             let limit = desired.vxlan_mtu(end, *transport);
             links

@@ -49,8 +49,22 @@ pub struct Host {
     pub control: BTreeSet<SocketAddr>,
     /// The server that the API address leads to. `None` on a node that knows no IPv4 address of a server.
     pub api_server: Option<SocketAddrV4>,
+    /// The node's address families.
+    pub families: AddressFamilies,
     /// The destinations of the machine's own routes.
     pub routed_networks: Vec<Ipv4Net>,
+}
+
+/// The address families of a node. Its replicas always have IPv4 within the cluster.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum AddressFamilies {
+    /// Its kernel has no IPv6, so neither have its replicas.
+    Ipv4Only,
+    /// Other nodes know it by an IPv4 address.
+    #[default]
+    AdvertisesIpv4,
+    /// Other nodes know it by an IPv6 address, and its only IPv4 address that they accept is the gateway's.
+    AdvertisesIpv6,
 }
 
 /// A listening socket in the host's network namespace. A dual-stack socket is two listeners.
@@ -83,6 +97,15 @@ impl Host {
         let dns = format!("ip daddr {DNS_ADDRESS} meta l4proto {{ tcp, udp }} th dport {DNS_PORT} dnat to {gateway}");
         let dns = self.api_server.map(|_| dns);
         self.api_server.into_iter().flat_map(rules).chain(dns).collect()
+    }
+
+    /// Returns the statement that makes a connection to a replica come from this node. Masquerading would take any IPv4 address of the
+    /// machine if the outgoing link has none.
+    pub(crate) fn source_nat(&self, gateway: Ipv4Addr) -> String {
+        match self.families {
+            AddressFamilies::Ipv4Only | AddressFamilies::AdvertisesIpv4 => "masquerade".to_string(),
+            AddressFamilies::AdvertisesIpv6 => format!("snat to {gateway}"),
+        }
     }
 
     /// Returns the rules that refuse a container's new connection to a control port.

@@ -17,7 +17,7 @@ use gantry_model::assignment::FrontendAssignment;
 use gantry_model::net::{Ipv4Net, MAPPED_IPV6_PREFIX};
 use gantry_model::spec::{PolicyPeer, PolicyRule};
 
-use crate::{NodeNetwork, Peer};
+use crate::{AddressFamilies, NodeNetwork, Peer};
 
 /// Length of the prefix of mapped addresses, in bits.
 const PREFIX_BITS: u8 = 96;
@@ -57,6 +57,9 @@ pub fn mapped_ipv6_net(net: Ipv4Net) -> (Ipv6Addr, u8) {
 impl NodeNetwork {
     /// Returns the IPv6-enabled part of the network, or `None` if there is none.
     pub(crate) fn with_ipv6(&self) -> Option<Self> {
+        if self.host.families == AddressFamilies::Ipv4Only {
+            return None;
+        }
         let mut part = self.clone();
         let replicas = self.replicas.iter().filter(|(_, replica)| replica.ipv6);
         part.replicas = replicas.map(|(id, replica)| (*id, replica.clone())).collect();

@@ -58,7 +58,7 @@ pub use flows::{
     ACCEPTED_SET, OPENED_SET, RESET_SET, TCP_ENDPOINT_TIMEOUT_S, TCP_ENDPOINTS_SET, UDP_ENDPOINTS_SET, UDP_TIMEOUTS_S,
     flows_marker, render_flows,
 };
-pub use host::{HAS_SOCKET, Host, HostListener};
+pub use host::{AddressFamilies, HAS_SOCKET, Host, HostListener};
 pub use ipv6::{ipv6_equivalent, mapped_ipv6, mapped_ipv6_net, unmapped_ipv4};
 pub use isolation::ISOLATION_CHAIN;
 pub use key::Key;

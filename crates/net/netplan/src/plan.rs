@@ -17,7 +17,7 @@ use crate::host::INGRESS_PORTS;
 use crate::policy::PeerSets;
 use crate::rules::Rules;
 use crate::table::Family;
-use crate::{DemandPlan, Gateway, HostListener, Key, NodeNetwork, Ruleset, SetKind, Warning, Zone};
+use crate::{AddressFamilies, DemandPlan, Gateway, HostListener, Key, NodeNetwork, Ruleset, SetKind, Warning, Zone};
 
 /// The desired state of a node's network.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,6 +32,8 @@ pub struct Plan {
     pub replica_pools: Vec<Ipv4Net>,
     /// The subnets of the other nodes, with their next hops.
     pub routes: BTreeMap<Ipv4Net, IpAddr>,
+    /// The node's address families.
+    pub families: AddressFamilies,
     /// WireGuard keys for those subnets, where available.
     pub keys: BTreeMap<Ipv4Net, [Option<TunnelKey>; 2]>,
     /// The subnets of the nodes that have WireGuard in their kernel.
@@ -116,6 +118,7 @@ impl NodeNetwork {
             service_pools: self.service_pools.clone(),
             vip_ranges: self.vip_ranges(),
             replica_pools: self.replica_pools.clone(),
+            families: self.host.families,
             keys: self.keys(&routes),
             kernel_wireguard: self
                 .peers
@@ -151,7 +154,8 @@ impl NodeNetwork {
     /// Returns the addresses of the local replicas, and the replicas that also have IPv6.
     pub(crate) fn addresses(&self) -> (BTreeMap<ReplicaId, Ipv4Addr>, BTreeSet<ReplicaId>) {
         let replicas = self.replicas.iter();
-        let ipv6 = replicas.clone().filter(|(_, replica)| replica.ipv6);
+        let supports_ipv6 = self.host.families != AddressFamilies::Ipv4Only;
+        let ipv6 = replicas.clone().filter(|(_, replica)| replica.ipv6 && supports_ipv6);
         let ipv6 = ipv6.map(|(id, _)| *id).collect();
         (replicas.map(|(id, replica)| (*id, replica.address)).collect(), ipv6)
     }

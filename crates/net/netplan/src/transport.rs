@@ -26,14 +26,19 @@ pub struct PeerPath {
     pub can_encrypt: bool,
     /// Both nodes have WireGuard in their kernel.
     pub is_in_kernel: bool,
-    /// The nodes' address family supports VXLAN.
+    /// Both nodes advertise IPv4 addresses. Otherwise VXLAN gets no further than the replicas' own packets.
     pub supports_vxlan: bool,
 }
 
 impl PeerTransport {
-    /// Returns the cheapest working transport that the encryption setting allows.
+    /// Returns the cheapest working transport that the encryption setting allows. WireGuard is the only tunnel over IPv6, so it
+    /// is used there even if nothing has to be encrypted.
     #[must_use]
     pub fn choose(encryption: Encryption, path: PeerPath) -> Self {
+        let needs_tunnel = path.drops_direct || !path.is_same_subnet;
+        if needs_tunnel && !path.supports_vxlan && path.can_encrypt {
+            return Self::WireGuard;
+        }
         let wants_encryption = match encryption {
             Encryption::Auto => (path.is_in_kernel || !path.is_same_subnet) && path.can_encrypt,
             Encryption::CrossSubnet => !path.is_same_subnet && path.can_encrypt,
@@ -47,7 +52,7 @@ impl PeerTransport {
                 Self::Blocked
             };
         }
-        if path.supports_vxlan && (path.drops_direct || !path.is_same_subnet) {
+        if needs_tunnel && path.supports_vxlan {
             Self::Vxlan
         } else {
             Self::Direct
@@ -94,6 +99,16 @@ mod tests {
                 "cross-subnet, without keys",
                 without_keys,
                 [PeerTransport::Vxlan, PeerTransport::Blocked, PeerTransport::Vxlan],
+            ),
+            (
+                "same subnet, IPv6 only",
+                path(true, false, true, false),
+                [PeerTransport::Direct, PeerTransport::WireGuard, PeerTransport::Direct],
+            ),
+            (
+                "cross-subnet, IPv6 only",
+                path(false, false, true, false),
+                [PeerTransport::WireGuard; 3],
             ),
             (
                 "cross-subnet, IPv6 only, without keys",

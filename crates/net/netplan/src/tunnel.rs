@@ -26,7 +26,7 @@ use gantry_model::net::Ipv4Net;
 use gantry_model::pools;
 
 use crate::addresses::{mark, marks};
-use crate::{Plan, ipv6, mapped_ipv6};
+use crate::{AddressFamilies, Plan, ipv6, mapped_ipv6};
 
 /// The VXLAN UDP port on every node, next to the server (7600) and agent (7601) ports.
 pub const VXLAN_PORT: u16 = gantry_model::system_ports::VXLAN_PORT;
@@ -61,6 +61,16 @@ impl TunnelEnd {
         mark(self.gateway)
     }
 
+    /// Returns the address to which VXLAN packets for this peer are sent outside WireGuard, and from which its own come. The link speaks
+    /// only IPv4, so a peer with an IPv6 address is reached at its gateway address, along the route to its replicas.
+    #[must_use]
+    pub const fn plain_endpoint(&self) -> Ipv4Addr {
+        match self.node {
+            IpAddr::V4(node) => node,
+            IpAddr::V6(_) => self.gateway,
+        }
+    }
+
     /// Returns the routing table for that mark.
     #[must_use]
     pub fn table(&self) -> u32 {
@@ -69,6 +79,12 @@ impl TunnelEnd {
 }
 
 impl Plan {
+    /// Returns whether this node and the peer advertise addresses of one family.
+    #[must_use]
+    pub fn shares_family_with(&self, end: &TunnelEnd) -> bool {
+        end.node.is_ipv6() == (self.families == AddressFamilies::AdvertisesIpv6)
+    }
+
     /// Returns the peers that a tunnel can reach.
     #[must_use]
     pub fn tunnel_ends(&self) -> BTreeSet<TunnelEnd> {
@@ -183,7 +199,7 @@ pub fn render_tunnels(plan: &Plan, table: &str, links: &TunnelLinks, reachable: 
     ];
     let mut text = format!("add table ip {table}\ndelete table ip {table}\nadd table ip {table}\n");
     let nodes = plan.routes.values().filter(|node| node.is_ipv4()).copied();
-    // With WireGuard, the VXLAN endpoints are the gateway addresses.
+    // With WireGuard or IPv6, the VXLAN endpoints are the gateway addresses.
     let gateways = plan.tunnel_ends().into_iter().map(|end| IpAddr::V4(end.gateway));
     let nodes = nodes.chain(gateways).map(|address| address.to_string());
     let reached = reached

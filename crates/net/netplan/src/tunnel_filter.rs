@@ -99,7 +99,7 @@ impl TunnelFilter {
         [
             AddressSet::of_networks("node_subnets", &self.subnets),
             AddressSet::of_addresses("gateways", self.plain.union(&self.encrypted).map(gateway)),
-            AddressSet::of_addresses("plain_nodes", self.plain.iter().map(|end| end.node)),
+            AddressSet::of_addresses("plain_nodes", self.plain.iter().map(|end| end.plain_endpoint().into())),
             AddressSet::of_addresses(ENCRYPTED_NODES_SET, encrypted),
             self.encrypted_subnets(),
         ]
@@ -155,6 +155,8 @@ impl TunnelFilter {
             format!("iifname {own_links} drop"),
             "iifname \"gv*\" drop".to_string(),
             "iifname \"gl*\" drop".to_string(),
+            // A gateway address is easy to guess, but only a neighbor can send to this node's.
+            "ip saddr @gateways ip daddr != @node_subnets drop".to_string(),
             format!("ip saddr @plain_nodes meta mark set {PLAIN_MARK} accept"),
             "drop".to_string(),
         ];

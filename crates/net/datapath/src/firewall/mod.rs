@@ -128,9 +128,10 @@ impl Requirements {
             let mapped = mapped.map(|(base, prefix)| IpNet::new_assert(base.into(), prefix));
             nets.iter().copied().map(ipv4_net).chain(mapped).collect()
         };
+        let has_ipv6_peer = plan.routes.values().any(IpAddr::is_ipv6);
         let wireguard = WIREGUARD_PORTS
             .into_iter()
-            .filter(|_| plan.encryption != Encryption::Never);
+            .filter(|_| plan.encryption != Encryption::Never || has_ipv6_peer);
         Self {
             pools: in_each_family(&plan.replica_pools),
             subnets: in_each_family(&plan.subnets()),

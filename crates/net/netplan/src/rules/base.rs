@@ -68,6 +68,7 @@ pub(super) fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<Strin
     let lookup = |by: MatchKey| format!("{} vmap @{}", by.expression(), by.map());
     let published = published(network);
     let unmarked = unmarked(network);
+    let from_node = network.host.source_nat(gateway);
     let drop_unqueued = format!("ct label {HELD_LABEL} jump {UNQUEUED_CHAIN}");
     let mut chains = BTreeMap::from([
         chain(
@@ -123,17 +124,17 @@ pub(super) fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<Strin
             &[
                 format!("jump {COUNT_CHAIN}"),
                 // A port published on 127.0.0.1: the replica could not reply to that address.
-                format!("ip saddr 127.0.0.0/8 ip daddr {inside} masquerade"),
+                format!("ip saddr 127.0.0.0/8 ip daddr {inside} {from_node}"),
                 // Hairpin: a replica that connects to itself would otherwise see its own address and reply directly.
                 text("ip saddr . ip daddr @hairpin masquerade"),
                 // External client to a replica on another node: the reply must return through this node, which only a
                 // tunnel guarantees otherwise.
                 format!(
-                    "{unmarked} ct status dnat ip saddr {outside} ip daddr {inside} ip daddr != {subnet} masquerade"
+                    "{unmarked} ct status dnat ip saddr {outside} ip daddr {inside} ip daddr != {subnet} {from_node}"
                 ),
                 // Replica to a published port, which is open to all: the destination node cannot see that the port was
                 // used.
-                format!("{published} ip saddr {inside} ip daddr {inside} ip daddr != {subnet} masquerade"),
+                format!("{published} ip saddr {inside} ip daddr {inside} ip daddr != {subnet} {from_node}"),
                 // The same for an endpoint on the host network of another node.
                 format!("ct status dnat ip daddr {outside} ip daddr @{NODES} masquerade"),
                 // And for one outside the cluster, which would reply to an external client directly.

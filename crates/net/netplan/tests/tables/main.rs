@@ -2,6 +2,7 @@
 
 mod demand;
 mod dns;
+mod families;
 mod pods;
 mod stable;
 mod trials;

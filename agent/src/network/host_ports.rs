@@ -3,7 +3,7 @@
 //! The result is an input of the node's packet rules and of the ingress. Conflicts are reported to the leader as node conditions.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -21,7 +21,8 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
 use crate::drivers::dns::DNS_PORT;
-use crate::host::blocking;
+use crate::host::{blocking, faults};
+use crate::network::api_relay::ApiRelay;
 use crate::network::dialer;
 use crate::node::cluster_view::ClusterView;
 use crate::node::context::Shared;
@@ -42,6 +43,7 @@ pub(crate) struct HostPorts {
     /// Owners of the sockets on published ports, by inode.
     owners: BTreeMap<u32, Owner>,
     recent: RecentListeners,
+    api_relay: Option<ApiRelay>,
     host: Host,
     denied_to_ingress: BTreeSet<u16>,
 }
@@ -103,7 +105,7 @@ impl HostPorts {
         {
             self.check(shared, network).await;
         }
-        self.host.api_server = self.api_server(shared);
+        self.host.api_server = self.api_server(shared, network);
         self.host.runs_ingress = runs_ingress(shared);
         self.host.is_ingress_draining = shared.cluster_view.load().is_ingress_draining();
         let mut network = Arc::clone(network);
@@ -118,6 +120,7 @@ impl HostPorts {
         let claims = claims(shared, network);
         let sockets = HostSocket::list(claims.iter().map(|claim| (claim.protocol, claim.port)).collect()).await;
         self.identify(shared, network, &sockets).await;
+        let api_server = self.api_server(shared, network);
         let owners = &self.owners;
         let owned_by = |owner| {
             sockets
@@ -133,7 +136,7 @@ impl HostPorts {
             control: self.custom_control_addresses(shared),
             runs_ingress: runs_ingress(shared),
             is_ingress_draining: shared.cluster_view.load().is_ingress_draining(),
-            api_server: self.api_server(shared),
+            api_server,
             families: self.host.families,
             routed_networks: shared.dynamic_info.borrow().routed_networks.clone(),
         };
@@ -183,18 +186,33 @@ impl HostPorts {
         pool.and_then(|pool| pool.address(1)).map(IpAddr::V4) == Some(address)
     }
 
-    /// Returns the server of the agent's session, which moves to another server when one fails.
-    fn api_server(&self, shared: &Shared) -> Option<std::net::SocketAddrV4> {
+    /// Returns the port for pods of the server of the agent's session, which moves to another server when one fails.
+    fn server_for_pods(&self, shared: &Shared) -> Option<SocketAddr> {
         let known = || {
-            self.control
-                .as_ref()?
-                .0
-                .addresses()
-                .iter()
-                .find_map(|address| address.parse().ok())
+            let addresses = self.control.as_ref()?.0.addresses();
+            let addresses = addresses.iter().filter_map(|address| address.parse().ok());
+            addresses.min_by_key(SocketAddr::is_ipv6)
         };
         let current = *shared.session_server.borrow();
-        current.or_else(known)
+        let server = current.or_else(known)?;
+        Some(SocketAddr::new(server.ip(), pod_port(server.port())))
+    }
+
+    /// Returns where the API address leads: to that server, or to a relay if the server's address is IPv6.
+    fn api_server(&mut self, shared: &Shared, network: &NodeNetwork) -> Option<SocketAddrV4> {
+        let server = match self.server_for_pods(shared)? {
+            SocketAddr::V4(server) => return Some(server),
+            server @ SocketAddr::V6(_) => server,
+        };
+        self.api_relay.take_if(|relay| *relay.address().ip() != network.gateway);
+        if self.api_relay.is_none() {
+            let started = ApiRelay::start(network.gateway, network.subnet, server);
+            faults::record("start the relay to the Kubernetes API", &started);
+            self.api_relay = started.ok();
+        }
+        let relay = self.api_relay.as_ref()?;
+        relay.set_server(server);
+        Some(relay.address())
     }
 
     fn custom_control_addresses(&self, shared: &Shared) -> BTreeSet<SocketAddr> {
@@ -215,7 +233,8 @@ impl HostPorts {
         let peers = cluster_view.peers.values();
         let agents = peers.map(|peer| SocketAddr::new(peer.address, peer.port));
         let agents = agents.chain([everywhere(*agent_port)]).filter(is_custom);
-        agents.chain(servers).collect()
+        let relay = self.api_relay.as_ref().map(|relay| relay.address().into());
+        agents.chain(servers).chain(relay).collect()
     }
 }
 

@@ -1,5 +1,6 @@
 //! The tasks that keep the node's network in line with its assignments and watch its health.
 
+mod api_relay;
 pub(crate) mod applier;
 pub(crate) mod builder;
 pub(crate) mod dialer;

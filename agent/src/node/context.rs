@@ -76,8 +76,8 @@ pub struct Shared {
     pub one_offs: OneOffs,
     /// Whether a session with the leader is open.
     pub has_session: AtomicBool,
-    /// The IPv4 address of the server that accepted the latest session.
-    pub session_server: watch::Sender<Option<std::net::SocketAddrV4>>,
+    /// The address of the server that accepted the latest session.
+    pub session_server: watch::Sender<Option<std::net::SocketAddr>>,
     /// The standalone containers; set once the engine is open.
     pub standalone: std::sync::OnceLock<std::sync::Weak<dyn crate::drivers::StandaloneContainers>>,
     /// The cluster versions that the agent supports.

@@ -299,16 +299,14 @@ impl Session {
 
 /// Records a server that is known to be up, as the destination of the pods' API connections.
 async fn publish_server(shared: Arc<Shared>, address: String) {
-    let mut resolved = tokio::net::lookup_host(address.as_str()).await.into_iter().flatten();
-    let ipv4 = resolved.find_map(|address| match address {
-        std::net::SocketAddr::V4(ipv4_address) => Some(ipv4_address),
-        std::net::SocketAddr::V6(_) => None,
-    });
-    if ipv4.is_none() {
-        tracing::info!(%address, "the server has no IPv4 address, so pods cannot reach its API");
-        return;
+    let resolved = tokio::net::lookup_host(address.as_str()).await;
+    let resolved: Vec<_> = resolved.into_iter().flatten().collect();
+    match gantry_rpc::local_address::route_to(resolved.as_slice()) {
+        Ok(route) => {
+            shared.session_server.send_replace(Some(route.destination));
+        }
+        Err(error) => tracing::info!(%error, %address, "found no route to the server for the API connections of pods"),
     }
-    shared.session_server.send_replace(ipv4);
 }
 
 fn save_servers(shared: &Arc<Shared>, servers: &ServerPool) {

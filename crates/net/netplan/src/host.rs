@@ -47,7 +47,8 @@ pub struct Host {
     pub is_ingress_draining: bool,
     /// Addresses of servers and agents with a non-default port. An unspecified address stands for every address of this node.
     pub control: BTreeSet<SocketAddr>,
-    /// The server that the API address leads to. `None` on a node that knows no IPv4 address of a server.
+    /// Where the API address leads: a server's port for pods, or the agent's relay to it at the gateway address. `None` on a node that
+    /// knows no address of a server.
     pub api_server: Option<SocketAddrV4>,
     /// The node's address families.
     pub families: AddressFamilies,
@@ -87,7 +88,6 @@ impl Host {
     /// which serves only the Kubernetes API. The address of `kube-dns` leads to the node's DNS server at `gateway`.
     pub(crate) fn api_rules(&self, gateway: Ipv4Addr) -> Vec<String> {
         let rules = |server: SocketAddrV4| {
-            let server = SocketAddrV4::new(*server.ip(), system_ports::pod_port(server.port()));
             let sources = [
                 format!("ip saddr @{}", members_set(POD_NETWORK)),
                 "fib saddr type local".to_string(),

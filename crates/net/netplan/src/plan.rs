@@ -62,6 +62,8 @@ pub struct Plan {
     pub loopback_ports: bool,
     /// Listeners of host programs that keep their published port.
     pub host_listeners: BTreeSet<HostListener>,
+    /// The TCP port of the gateway address to which the API address leads, if it leads there.
+    pub api_relay_port: Option<u16>,
     /// The frontends that hold or count connections.
     pub demand: DemandPlan,
     /// Requested configuration that cannot be applied.
@@ -109,6 +111,7 @@ impl NodeNetwork {
             .map(|rules| (rules.ruleset, rules.policy_peers, rules.entrances))
             .unwrap_or_default();
         let (replicas, replicas_ipv6) = self.addresses();
+        let api_relay = self.host.api_server.filter(|server| *server.ip() == self.gateway);
         warnings.extend(rules.warnings);
         Plan {
             gateway: Gateway {
@@ -144,6 +147,7 @@ impl NodeNetwork {
             zone: Zone::build(self),
             loopback_ports: rules.loopback_ports,
             host_listeners: self.host.listeners.clone(),
+            api_relay_port: api_relay.map(|relay| relay.port()),
             demand: DemandPlan::new(self, [rules.entrances, entrances_ipv6]),
             warnings,
             address_ref_counts: AddressRefCounts::of(self.services.values()),

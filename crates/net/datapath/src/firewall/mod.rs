@@ -128,6 +128,7 @@ impl Requirements {
             let mapped = mapped.map(|(base, prefix)| IpNet::new_assert(base.into(), prefix));
             nets.iter().copied().map(ipv4_net).chain(mapped).collect()
         };
+        let api_relay = plan.api_relay_port.map(|port| (Protocol::Tcp, port));
         let has_ipv6_peer = plan.routes.values().any(IpAddr::is_ipv6);
         let wireguard = WIREGUARD_PORTS
             .into_iter()
@@ -138,7 +139,7 @@ impl Requirements {
             gateway: plan.gateway.address,
             peer: plan.routes.values().next().copied(),
             ingress_ports: plan.ingress_ports(),
-            gateway_ports: plan.gateway_ports(),
+            gateway_ports: plan.gateway_ports().into_iter().chain(api_relay).collect(),
             tunnel_ports: std::iter::once(VXLAN_PORT).chain(wireguard).collect(),
             has_pods: plan.fixed.contains(&API_ADDRESS),
         }

@@ -105,6 +105,11 @@ fn edit(config: &mut ClusterConfig, request: &UpdateClusterRequest) -> Result<()
             .hint("specify at least 1 copy, or images would be lost"));
     }
     config.image_copies = request.image_copies.unwrap_or(config.image_copies);
+    config.dual_stack = request.dual_stack.unwrap_or(config.dual_stack);
+    if config.dual_stack && config.version < ClusterVersion::TRIALS {
+        let reason = format!("dual stack requires cluster version {}", ClusterVersion::TRIALS);
+        return Err(invalid(reason).hint("finish the upgrade of the cluster with --cluster-version"));
+    }
     edit_dns_rules(&mut config.dns_rules, request)?;
     edit_allowed_addresses(&mut config.allowed_addresses, request)
 }

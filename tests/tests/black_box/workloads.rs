@@ -541,7 +541,8 @@ fn replicas_follow_a_changed_placement_strategy() {
         shown,
         "placement        binpack\nrebalance        off\nconsolidate      off\nheadroom         0\n\
          image-copies     2\ningress-nodes    auto\ndefault-tls      none\nallow-address    none\n\
-         replica-pools    10.128.0.0/10\nservice-pools    10.96.0.0/12\nfloating-pool    none\ndns-rules        none\n\
+         replica-pools    10.128.0.0/10\nservice-pools    10.96.0.0/12\nfloating-pool    none\n\
+         dual-stack       off\ndns-rules        none\n\
          heartbeat        500ms\nlease            20s\nelection-timeout 750ms\nmax-token-ttl    8760h\ncluster-version  16\n"
     );
 

@@ -11,6 +11,12 @@ use crate::{Claimant, State};
 const NODE_ADDRESSES_MAX: usize = 15;
 
 impl State {
+    /// Returns whether the cluster's settings give IPv6 to the networks that do not ask for it.
+    #[must_use]
+    pub fn is_dual_stack(&self) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.config.dual_stack)
+    }
+
     /// The ready nodes that run the ingress, and thus serve the gateways.
     pub fn gateway_nodes(&self) -> impl Iterator<Item = &Node> {
         let selection = self

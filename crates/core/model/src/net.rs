@@ -13,6 +13,31 @@ pub use crate::mac_address::{MacAddress, MacAddressError};
 /// because outgoing traffic is masqueraded.
 pub const MAPPED_IPV6_PREFIX: [u16; 6] = [0xfd67, 0x616e, 0x7472, 0x7900, 0, 0];
 
+/// Length of the prefix of mapped addresses, in bits.
+const MAPPED_PREFIX_BITS: u8 = 96;
+
+/// Returns the mapped IPv6 address of an IPv4 address.
+#[must_use]
+pub fn mapped_ipv6(address: Ipv4Addr) -> Ipv6Addr {
+    let [a, b, c, d, e, f] = MAPPED_IPV6_PREFIX;
+    let [high, low] = [u32::from(address) >> 16, u32::from(address) & 0xffff].map(|half| half as u16);
+    Ipv6Addr::new(a, b, c, d, e, f, high, low)
+}
+
+/// Returns the IPv4 address of a mapped IPv6 address, or `None` for other addresses.
+#[must_use]
+pub fn unmapped_ipv4(address: Ipv6Addr) -> Option<Ipv4Addr> {
+    let segments = address.segments();
+    let suffix = Ipv4Addr::from(u32::from(segments[6]) << 16 | u32::from(segments[7]));
+    (mapped_ipv6(suffix) == address).then_some(suffix)
+}
+
+/// Returns the base address and prefix length of the mapped IPv6 network.
+#[must_use]
+pub fn mapped_ipv6_net(net: Ipv4Net) -> (Ipv6Addr, u8) {
+    (mapped_ipv6(net.base()), MAPPED_PREFIX_BITS + net.prefix())
+}
+
 /// The addresses of cloud metadata services that are not link-local, from each provider's documentation.
 pub const METADATA_ADDRESSES: [IpAddr; 9] = [
     // Alibaba Cloud

@@ -7,19 +7,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use futures::TryStreamExt;
 use gantry_model::net::Ipv4Net;
-use gantry_netplan::{Gateway, Plan, ReplicaInterface, TunnelEnd, mapped_ipv6, mapped_ipv6_net, unmapped_ipv4};
+use gantry_netplan::{
+    AddressFamilies, Gateway, Plan, ReplicaInterface, TunnelEnd, mapped_ipv6, mapped_ipv6_net, unmapped_ipv4,
+};
 use nix::errno::Errno;
 use rtnetlink::RouteMessageBuilder;
-use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 
 use crate::error::{NetlinkContext, errno};
 use crate::links::{Link, Links, mac_of};
+use crate::node::Names;
 use crate::routes::{output_link, route_mtu, with_mtu};
-use crate::{NetworkError, stable_addresses, sysctl};
+use crate::{NetworkError, namespace, stable_addresses, sysctl};
 
 /// Route protocol of Gantry's IPv6 routes. Only their deletion is watched.
 pub(crate) const PROTOCOL: RouteProtocol = RouteProtocol::Other(106);
@@ -90,6 +94,29 @@ pub(crate) async fn ensure_replica(
     inside.set_ipv6_route(default_route.build()).await
 }
 
+/// Takes IPv6 from the running replicas that have lost it. No rule would check their IPv6 packets any longer.
+pub(crate) async fn withdraw(links: &Links, names: &Names, plan: &Plan) -> Result<(), NetworkError> {
+    if plan.families == AddressFamilies::Ipv4Only {
+        return Ok(());
+    }
+    let routed = links.ipv6_host_routes().await?;
+    for (replica, address) in &plan.replicas {
+        if plan.replicas_ipv6.contains(replica) || !routed.contains_key(&mapped_ipv6(*address)) {
+            continue;
+        }
+        // With an address and a route, the replica's connections would time out instead of falling back to IPv4 at once.
+        let path = names.namespace(*replica);
+        if namespace::exists(&path) {
+            let removed = namespace::open_or_create(&path).await?.links.remove_mapped().await;
+            if let Err(error) = removed {
+                tracing::warn!(%error, %replica, "failed to remove the IPv6 address of a replica");
+            }
+        }
+        sysctl::set_if_present(&format!("ipv6/conf/{}/disable_ipv6", names.replica_link(*replica)), "1")?;
+    }
+    Ok(())
+}
+
 /// Sets the route to another node's replicas, and the route for packets with that node's mark, unless `present` has them.
 pub(crate) async fn ensure_peer_routes(
     links: &Links,
@@ -156,9 +183,29 @@ impl Links {
         let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
         request.message_mut().attributes.push(AddressAttribute::Flags(flags));
         match request.execute().await {
-            Err(error) if errno(&error) == Some(Errno::EEXIST) => Ok(()),
+            Err(error) if errno(&error) == Some(Errno::EEXIST) || is_disabled(&error) => Ok(()),
             added => added.context(|| format!("add address {address} to {}", link.name)),
         }
+    }
+
+    /// Removes Gantry's routes and all mapped addresses from a replica's namespace.
+    async fn remove_mapped(&self) -> Result<(), NetworkError> {
+        for route in self.ipv6_routes().await? {
+            let removed = self.handle.route().del(route).execute().await;
+            removed.context(|| "remove an IPv6 route".to_string())?;
+        }
+        let is_mapped = |attribute: &AddressAttribute| match attribute {
+            AddressAttribute::Address(IpAddr::V6(address)) => unmapped_ipv4(*address).is_some(),
+            _ => false,
+        };
+        let present: Result<Vec<AddressMessage>, _> = self.handle.address().get().execute().try_collect().await;
+        for address in present.context(|| "list addresses".to_string())? {
+            if address.attributes.iter().any(is_mapped) {
+                let removed = self.handle.address().del(address).execute().await;
+                removed.context(|| "remove an IPv6 address".to_string())?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the destination and output link of each of Gantry's /128 routes.
@@ -204,7 +251,15 @@ impl Links {
     }
 
     async fn set_ipv6_route(&self, route: RouteMessage) -> Result<(), NetworkError> {
-        let set = self.handle.route().add(route).replace().execute().await;
-        set.context(|| "add an IPv6 route".to_string())
+        match self.handle.route().add(route).replace().execute().await {
+            Err(error) if is_disabled(&error) => Ok(()),
+            set => set.context(|| "add an IPv6 route".to_string()),
+        }
     }
+}
+
+/// Returns whether a request failed because its link has IPv6 disabled. A container may do that to its own, which must not fail the
+/// node's network.
+fn is_disabled(error: &rtnetlink::Error) -> bool {
+    errno(error) == Some(Errno::EACCES)
 }

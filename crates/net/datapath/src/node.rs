@@ -132,6 +132,7 @@ pub(crate) async fn ensure(links: &Links, names: &Names, plan: &Plan) -> Result<
     sysctl::set("ipv4/ip_forward", "1")?;
     let gateway = plan.gateway;
     let link = links.ensure_gateway(&names.link, gateway.address).await?;
+    ipv6::withdraw(links, names, plan).await?;
     if plan.has_ipv6() {
         ipv6::ensure_gateway(links, plan, &names.link).await?;
     } else {

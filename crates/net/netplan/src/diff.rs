@@ -138,7 +138,8 @@ pub fn diff(old: &Plan, new: &Plan) -> Change {
         || (old.encryption, old.key_epoch, &old.keys) != (new.encryption, new.key_epoch, &new.keys)
         || old.kernel_wireguard != new.kernel_wireguard
         || old.fixed != new.fixed
-        || old.has_ipv6() != new.has_ipv6();
+        || old.has_ipv6() != new.has_ipv6()
+        || (old.replicas_ipv6.difference(&new.replicas_ipv6)).any(|replica| new.replicas.contains_key(replica));
     let commands = new.ruleset.commands_from(&old.ruleset);
     let lb_table = &new.ruleset.lb_table;
     let former_sources = removed_sources(&commands).filter(|address| !lb_table.has_target(*address));

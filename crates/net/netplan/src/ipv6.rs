@@ -14,21 +14,11 @@ use std::sync::Arc;
 
 use gantry_model::NodeId;
 use gantry_model::assignment::FrontendAssignment;
-use gantry_model::net::{Ipv4Net, MAPPED_IPV6_PREFIX};
+use gantry_model::net::Ipv4Net;
+pub use gantry_model::net::{mapped_ipv6, mapped_ipv6_net, unmapped_ipv4};
 use gantry_model::spec::{PolicyPeer, PolicyRule};
 
 use crate::{AddressFamilies, NodeNetwork, Peer};
-
-/// Length of the prefix of mapped addresses, in bits.
-const PREFIX_BITS: u8 = 96;
-
-/// Returns the mapped IPv6 address of an IPv4 address.
-#[must_use]
-pub fn mapped_ipv6(address: Ipv4Addr) -> Ipv6Addr {
-    let [a, b, c, d, e, f] = MAPPED_IPV6_PREFIX;
-    let [high, low] = [u32::from(address) >> 16, u32::from(address) & 0xffff].map(|half| half as u16);
-    Ipv6Addr::new(a, b, c, d, e, f, high, low)
-}
 
 /// Returns the address that replaces `address` in IPv6 rules.
 #[must_use]
@@ -38,20 +28,6 @@ pub fn ipv6_equivalent(address: Ipv4Addr) -> Ipv6Addr {
         Ipv4Addr::LOCALHOST => Ipv6Addr::LOCALHOST,
         _ => mapped_ipv6(address),
     }
-}
-
-/// Returns the IPv4 address of a mapped IPv6 address, or `None` for other addresses.
-#[must_use]
-pub fn unmapped_ipv4(address: Ipv6Addr) -> Option<Ipv4Addr> {
-    let segments = address.segments();
-    let suffix = Ipv4Addr::from(u32::from(segments[6]) << 16 | u32::from(segments[7]));
-    (mapped_ipv6(suffix) == address).then_some(suffix)
-}
-
-/// Returns the base address and prefix length of the mapped IPv6 network.
-#[must_use]
-pub fn mapped_ipv6_net(net: Ipv4Net) -> (Ipv6Addr, u8) {
-    (mapped_ipv6(net.base()), PREFIX_BITS + net.prefix())
 }
 
 impl NodeNetwork {

@@ -210,7 +210,9 @@ impl ZoneService {
             target_overrides: service.target_overrides.clone(),
             vip: attached.vip.filter(|_| service.endpoint_mode == EndpointMode::Vip),
             external_name: service.external_name.clone(),
-            ipv6: attached.ipv6,
+            // Clients would prefer IPv6, on which the pods of a single-stack Service need not listen.
+            ipv6: attached.ipv6
+                && (network != POD_NETWORK || !service.has_selector || service.traffic.resolves_to_ipv6),
             vip_ipv6: attached.vip_ipv6,
             stable_addresses: service
                 .stable_replicas

@@ -17,7 +17,7 @@ use gantry_model::{LONG_NAME_LENGTH_MAX, ServiceId};
 use gantry_state::{Frontend, State};
 
 use super::targets::{Target, mappings, targets};
-use super::{addresses, demand, ingress, network_policy, node_access, splits};
+use super::{addresses, demand, dual_stack, ingress, network_policy, node_access, splits};
 
 /// Returns what a node's data path needs to know of a frontend, whose owner has `policies`.
 pub fn assignment(state: &State, frontend: Frontend<'_>, policies: Vec<ReplicaPolicy>) -> FrontendAssignment {
@@ -86,6 +86,7 @@ pub fn assignment(state: &State, frontend: Frontend<'_>, policies: Vec<ReplicaPo
         stable_replicas: owner.map_or_else(Vec::new, |service| stable_replicas(service, &replicas)),
         only_slot_address: owner.and_then(|service| only_slot_address(service, &replicas)),
     };
+    dual_stack::complete(state, frontend, &served, &mut assignment);
     addresses::complete(state, frontend, &mut assignment);
     assignment
 }

@@ -10,6 +10,7 @@ mod cache;
 mod csi;
 mod default_certificate;
 mod demand;
+mod dual_stack;
 mod endpoint_status;
 mod frontends;
 mod hashes;

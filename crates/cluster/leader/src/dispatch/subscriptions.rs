@@ -240,6 +240,7 @@ impl Subscriptions {
                 fanout.of(node).keys.insert(AssignmentKey::Node);
             }
             fanout.frontends.extend(addresses::affected(&state, change));
+            fanout.frontends.extend(super::dual_stack::affected(&state, change));
         }
         of_ingress.note_default_certificate([&self.state, &state]);
         of_ingress.stored.iter().for_each(|key| self.shared.invalidate(key));

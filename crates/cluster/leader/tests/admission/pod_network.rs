@@ -728,3 +728,21 @@ fn an_editor_may_join_the_pod_network_but_not_configure_it() {
     let error = admit(internal).expect_err("it would cut off all pods");
     assert!(error.reason.contains("shared by all namespaces"), "{error}");
 }
+
+#[test]
+fn dual_stack_reaches_running_services_unless_they_disable_ipv6() {
+    let mut cluster = Cluster::with_db();
+    let has_ipv6 = |cluster: &Cluster| cluster.assigned(cluster.service("db").id).networks[POD_NETWORK].ipv6;
+    for is_on in [true, false, true] {
+        let mut record = cluster.state.cluster().expect("it is initialized").clone();
+        record.config.dual_stack = is_on;
+        let pending = cluster.pending_after(&Transaction::new(Timestamp(1), vec![Op::put(record)]), NodeId(1));
+        assert!(pending.contains(&AssignmentKey::Frontend(cluster.service("db").id)));
+        assert_eq!(has_ipv6(&cluster), is_on);
+    }
+    let mut without = pod("db", 5432);
+    let sysctls = &mut without.template.first_mut().spec.sysctls;
+    sysctls.insert("net.ipv6.conf.all.disable_ipv6".to_string(), "1".to_string());
+    cluster.apply(&application(&[("db", without)]));
+    assert!(!has_ipv6(&cluster));
+}

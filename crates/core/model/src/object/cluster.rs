@@ -99,6 +99,9 @@ pub struct ClusterConfig {
     /// The addresses from which gateways and load balancers get floating ones.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub floating_pool: BTreeSet<Ipv4Addr>,
+    /// Whether every network with external access has IPv6, including that of pods.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dual_stack: bool,
     /// How often an agent sends a heartbeat.
     pub heartbeat: DurationMs,
     /// A node without a heartbeat for this long is marked down and its replicas are rescheduled.
@@ -206,7 +209,7 @@ impl ClusterConfig {
 
     /// The settings that `cluster update` changes, by the names of its options.
     #[must_use]
-    pub fn changeable(&self) -> [(&'static str, String); 17] {
+    pub fn changeable(&self) -> [(&'static str, String); 18] {
         let allowed: Vec<String> = self.allowed_addresses.iter().map(ToString::to_string).collect();
         let allowed = if allowed.is_empty() {
             "none".to_string()
@@ -217,11 +220,11 @@ impl ClusterConfig {
             .default_certificate
             .as_ref()
             .map_or_else(|| "none".to_string(), ToString::to_string);
-        let consolidate = if self.consolidation.enabled { "on" } else { "off" };
+        let switch = |is_on: bool| if is_on { "on" } else { "off" }.to_string();
         [
             ("placement", self.placement.to_string()),
             ("rebalance", self.rebalance.to_string()),
-            ("consolidate", consolidate.to_string()),
+            ("consolidate", switch(self.consolidation.enabled)),
             ("headroom", self.consolidation.headroom.to_string()),
             ("image-copies", self.image_copies.to_string()),
             ("ingress-nodes", self.ingress_nodes.to_string()),
@@ -230,6 +233,7 @@ impl ClusterConfig {
             ("replica-pools", pools::list(&self.replica_pools)),
             ("service-pools", pools::list(&self.service_pools)),
             ("floating-pool", floating_pool::describe(&self.floating_pool)),
+            ("dual-stack", switch(self.dual_stack)),
             ("dns-rules", dns_rule::describe(&self.dns_rules)),
             ("heartbeat", self.heartbeat.to_string()),
             ("lease", self.lease.to_string()),
@@ -265,6 +269,7 @@ impl Default for ClusterConfig {
             node_prefix: 24,
             service_pools: vec![Self::SERVICE_POOL],
             floating_pool: BTreeSet::new(),
+            dual_stack: false,
             heartbeat: DurationMs::secs(1),
             lease: DurationMs::secs(5),
             certificate_lifetime: DurationMs::secs(90 * 24 * 3600),

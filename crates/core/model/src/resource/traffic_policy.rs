@@ -36,6 +36,9 @@ pub struct TrafficPolicy {
     pub allowed_clients: Vec<Ipv4Net>,
     /// Whether another program forwards the connections, so that nodes only resolve the name.
     pub has_other_proxy: bool,
+    /// Whether the name on the pod network also resolves to IPv6 addresses, in a dual-stack cluster.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub resolves_to_ipv6: bool,
 }
 
 static_default!(TrafficPolicy);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_leader::dispatch::{Target, targets};
+use gantry_model::net::mapped_ipv6;
 use gantry_model::object::{LABEL_ZONE, Replica};
 use gantry_model::phase::Desired;
 use gantry_model::resource::Kind;
@@ -174,7 +175,9 @@ impl<'a> Backends<'a> {
     }
 
     fn slice(&self, resource: &ResourceType, index: usize) -> Option<Object> {
-        let (numbers, replicas) = self.groups.iter().nth(index)?;
+        let families = family_count(self.frontend);
+        let is_ipv6 = index % families == 1;
+        let (numbers, replicas) = self.groups.iter().nth(index / families)?;
         let name = self.frontend.name.as_str();
         let (mut object, service) = self.object(resource, &slice_name(name, index))?;
         let labels = object.value.at_mut("metadata.labels");
@@ -182,9 +185,17 @@ impl<'a> Backends<'a> {
         labels[LABEL_MANAGED_BY] = SLICE_CONTROLLER.into();
         let owner = document::owner_reference(KubeKind::Service, name, service.text("metadata.uid"));
         object.value.set("metadata.ownerReferences", vec![owner]);
-        let endpoints = replicas.iter().map(|(replica, target)| {
+        // A pod on the host network has only its node's address.
+        let in_family = replicas
+            .iter()
+            .filter(|(replica, target)| !is_ipv6 || replica.address == Some(target.address));
+        let endpoints = in_family.map(|(replica, target)| {
             let mut value = self.describe(replica, target);
-            value.set("addresses", vec![target.address.to_string()]);
+            let address = match is_ipv6 {
+                true => mapped_ipv6(target.address).to_string(),
+                false => target.address.to_string(),
+            };
+            value.set("addresses", vec![address]);
             let node = replica.node.and_then(|id| self.state.node(id));
             value.set_or_omit("zone", node.and_then(|node| node.labels.get(LABEL_ZONE)).cloned());
             value.set("conditions.ready", target.is_served);
@@ -194,11 +205,16 @@ impl<'a> Backends<'a> {
         });
         let mut ports = self.ports(&service, numbers);
         ports.iter_mut().for_each(|port| port.set_default("name", ""));
-        object.value.set("addressType", "IPv4");
+        object.value.set("addressType", if is_ipv6 { "IPv6" } else { "IPv4" });
         object.value.set("endpoints", endpoints.collect::<Value>());
         object.value.set("ports", ports);
         Some(object)
     }
+}
+
+/// Returns the number of slices for each combination of target ports: one for IPv4, which that for IPv6 may follow.
+fn family_count(frontend: Frontend<'_>) -> usize {
+    1 + usize::from(frontend.traffic.resolves_to_ipv6)
 }
 
 /// The letter keeps the name apart from those of the Services for single pods, such as `db-0`, and of their slices.
@@ -268,7 +284,7 @@ impl EndpointViews {
             Self::Slices if frontend.vip_ports.iter().all(|mapping| mapping.target_name.is_none()) => 1,
             Self::Slices => Backends::of(state, service).map_or(0, |backends| backends.groups.len()),
         };
-        (0..count)
+        (0..count * family_count(frontend))
             .map(|index| ObjectKey::new(&service.namespace, slice_name(&service.name, index)))
             .collect()
     }

@@ -7,6 +7,7 @@ mod addresses;
 mod built_in;
 mod endpoints;
 mod external;
+mod families;
 pub(crate) mod ingress;
 pub(crate) mod ingress_class;
 mod listed;

@@ -16,7 +16,9 @@ use serde_json::{Value, json};
 
 use super::part::{Part, frontend_of};
 use super::service_view::{self, Origin};
-use super::{changes_addresses, entry, ingress, keep_written_addresses, listed, number, protocol_of, traffic};
+use super::{
+    changes_addresses, entry, families, ingress, keep_written_addresses, listed, number, protocol_of, traffic,
+};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document};
 
 /// The annotations with which users of MetalLB request an address, since `spec.loadBalancerIP` is deprecated.
@@ -82,11 +84,16 @@ impl Handler for Services {
         let part = frontend_of(key);
         let invalid = |error| Status::invalid(resource, &key.name, &[error]);
         check(&service).map_err(invalid)?;
+        families::choose(write.state(), old.map(|old| &old["spec"]), &mut service["spec"]).map_err(invalid)?;
         allocate_node_ports(write, part, &key.namespace, &mut service["spec"]).map_err(invalid)?;
         let mut frontend = translate(&service["spec"]);
         frontend.traffic = traffic::policy(&service).map_err(invalid)?.into();
+        if families::has_ipv6(&service["spec"]) {
+            frontend.traffic.resolves_to_ipv6 = true;
+        }
         listed::fill(write, key, &mut frontend);
         allocate_address(write, part, &mut frontend, &mut service["spec"])?;
+        families::show_addresses(&mut service["spec"]);
         if service.text("spec.type") == "LoadBalancer" && !service.has("spec.loadBalancerClass") {
             request_floating_address(write, part, &service, &mut frontend);
             publish_load_balancer(write, part, &mut frontend);
@@ -150,15 +157,6 @@ fn check(service: &Value) -> Result<(), FieldError> {
         let path = format!("spec.ports[{index}].protocol");
         let value = &spec["ports"][index]["protocol"];
         return Err(FieldError::unsupported(path, value, &["TCP", "UDP"]));
-    }
-    let selector = spec.string_map("selector");
-    let wants_ipv6 = spec["ipFamilyPolicy"] == "RequireDualStack" || spec.items("ipFamilies").contains(&json!("IPv6"));
-    if wants_ipv6 && (spec["clusterIP"] != "None" || !selector.is_empty()) {
-        return Err(FieldError::invalid(
-            "spec.ipFamilies",
-            &spec["ipFamilies"],
-            "IPv6 is not configured on this cluster",
-        ));
     }
     Ok(())
 }
@@ -324,7 +322,6 @@ fn allocate_address(
         network.address = Some(address);
     }
     spec.set("clusterIP", address.to_string());
-    spec.set("clusterIPs", vec![address.to_string()]);
     Ok(())
 }
 

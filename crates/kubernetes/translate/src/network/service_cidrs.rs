@@ -187,7 +187,9 @@ fn add_pools(write: &mut Write<'_>, resource: &ResourceType, cidr: &Value) -> Re
     };
     let ranges = parse_ranges(cidr, "spec.cidrs");
     if ranges.len() != cidr.items("spec.cidrs").len() {
-        return Err(invalid("IPv6 is not configured on this cluster"));
+        return Err(invalid(
+            "must be IPv4 ranges: the IPv6 addresses of Services follow from those",
+        ));
     }
     let state = write.state();
     let cluster = state.cluster().cloned();

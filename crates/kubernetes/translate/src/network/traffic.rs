@@ -34,7 +34,7 @@ pub(super) fn policy(service: &Value) -> Result<TrafficPolicy, FieldError> {
         ..TrafficPolicy::default()
     };
     for (index, address) in spec.items("externalIPs").iter().enumerate() {
-        let reason = "IPv6 is not configured on this cluster";
+        let reason = "must be an IPv4 address: over IPv6, a Service answers only at the addresses of the nodes";
         let parsed = address.text("").parse::<Ipv4Addr>();
         let parsed = parsed.map_err(|_| FieldError::invalid(format!("spec.externalIPs[{index}]"), address, reason))?;
         policy.external_addresses.insert(parsed);

@@ -4,6 +4,7 @@ use gantry_kube_objects::Json;
 use gantry_kube_objects::json::format_time;
 use gantry_model::container::PullPolicy;
 use gantry_model::explain::WaitReason;
+use gantry_model::net::mapped_ipv6;
 use gantry_model::object::{EphemeralContainer, Node, NodeStatus, Replica, ReplicaStatus, Service};
 use gantry_model::phase::{Desired, Exit, ObservedContainer, Phase, RunState, StateReason};
 use gantry_model::spec::{Container, ServiceSpec};
@@ -26,6 +27,13 @@ struct Pod<'a> {
     spec: &'a ServiceSpec,
     replica: &'a Replica,
     containers: &'a [ObservedContainer],
+}
+
+/// Adds the IPv6 address of a pod of a dual-stack cluster to its status.
+pub(super) fn add_ipv6(status: &mut Value, spec: &ServiceSpec, replica: &Replica) {
+    if let Some(address) = replica.address.filter(|_| !spec.host_network && status.has("podIPs")) {
+        status.set("podIPs", json!([{"ip": address}, {"ip": mapped_ipv6(address)}]));
+    }
 }
 
 /// Returns the status of a replica of `service` that runs `spec`.

@@ -433,6 +433,9 @@ fn with_status(state: &State, replica: &Replica, mut object: Object) -> Option<O
     }
     let spec = state.effective_spec(replica)?;
     let mut status = pod_status::of(service, &spec, replica, node);
+    if state.is_dual_stack() {
+        pod_status::add_ipv6(&mut status, &spec, replica);
+    }
     in_place::show(&mut object.value, replica);
     binding::show(&mut object.value, state, &spec, replica);
     if let Some(node) = node {

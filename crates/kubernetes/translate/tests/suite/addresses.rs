@@ -157,3 +157,64 @@ fn an_endpoint_that_no_connection_can_reach_is_stored_with_a_warning() {
         assert_eq!(cluster.target_ports("alias", 80), [0_u16; 0]);
     }
 }
+
+#[test]
+fn the_families_of_a_service_follow_its_policy_and_the_setting() {
+    let spec = |fields: &str| format!("spec: {{selector: {{app: a}}, ports: [{{port: 80}}], {fields}}}");
+    let mut cluster = Cluster::new();
+    for fields in ["ipFamilyPolicy: RequireDualStack", "ipFamilies: [IPv6]"] {
+        assert_refused(cluster.try_apply("Service/a", &spec(fields)), 422, "--dual-stack on");
+    }
+    cluster.apply("Service/a", &spec("ipFamilyPolicy: PreferDualStack"));
+    assert_eq!(cluster.get("Service/a").strings("spec.ipFamilies"), ["IPv4"]);
+
+    let mut record = cluster.state().cluster().expect("it is initialized").clone();
+    record.config.dual_stack = true;
+    cluster.store([gantry_state::Object::from(record)]);
+    let ipv4 = "10.96.0.77";
+    let ipv6 = "fd67:616e:7472:7900::a60:4d";
+    for (fields, expected) in [
+        (format!("clusterIP: {ipv4}"), vec![ipv4]),
+        (
+            format!("clusterIP: {ipv4}, ipFamilyPolicy: PreferDualStack"),
+            vec![ipv4, ipv6],
+        ),
+        (
+            format!("clusterIP: '{ipv6}', ipFamilyPolicy: RequireDualStack"),
+            vec![ipv6, ipv4],
+        ),
+        (format!("clusterIP: '{ipv6}', ipFamilies: [IPv6]"), vec![ipv6]),
+    ] {
+        cluster.apply("Service/b", &spec(&fields));
+        cluster.apply("Service/b", "metadata: {labels: {written: again}}");
+        assert_eq!(
+            cluster.get("Service/b").strings("spec.clusterIPs"),
+            expected,
+            "{fields}"
+        );
+        let slices = cluster.names("EndpointSlice");
+        assert_eq!(
+            slices.contains(&"b-s1".to_string()),
+            expected.contains(&ipv6),
+            "{fields}"
+        );
+        cluster.delete("Service/b");
+    }
+    cluster.apply("Service/b", &spec("ipFamilyPolicy: RequireDualStack"));
+    cluster.apply("Service/b", &spec("ipFamilyPolicy: SingleStack"));
+    assert_eq!(cluster.get("Service/b").items("spec.clusterIPs").len(), 1);
+    for (fields, text) in [
+        ("ipFamilies: [IPv4, IPv6]", "for two IP families"),
+        (
+            "ipFamilies: [IPv6], clusterIP: 10.96.0.78",
+            "in the order of clusterIPs",
+        ),
+        ("clusterIP: 'fd00::1'", "not in the valid range"),
+        (
+            "ipFamilyPolicy: RequireDualStack, clusterIP: 10.96.0.78, clusterIPs: [10.96.0.78, 'fd00::1']",
+            "follows from the first",
+        ),
+    ] {
+        assert_refused(cluster.try_apply("Service/c", &spec(fields)), 422, text);
+    }
+}

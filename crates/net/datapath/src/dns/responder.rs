@@ -209,9 +209,10 @@ impl Responder {
 
     fn reply(&self, zone: &Zone, source: Ipv4Addr, query: &Query, record: ZoneRecord) -> Vec<u8> {
         match record {
-            ZoneRecord::Addresses(addresses) => {
-                self.address_reply(query, addresses, |ipv4| zone.lookup_ipv6(source, ipv4))
-            }
+            ZoneRecord::Addresses(addresses) => self.address_reply(query, addresses, |ipv4| match query.name() {
+                Some(name) if zone.is_single_stack(&name) => Vec::new(),
+                Some(_) | None => zone.lookup_ipv6(source, ipv4),
+            }),
             ZoneRecord::Srv(targets) => self.srv_reply(query, targets),
             ZoneRecord::Alias(_) => query.servfail(),
             ZoneRecord::Missing => query.error_reply(ResponseCode::NXDomain),

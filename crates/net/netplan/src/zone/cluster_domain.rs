@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use gantry_model::cluster_network::{
-    API_ADDRESS, API_NAMES, API_PORT, CLUSTER_DOMAIN, DNS_ADDRESS, DNS_NAMESPACE, DNS_SERVICE, POD_NETWORK,
+    API_ADDRESS, API_NAMES, API_PORT, CLUSTER_DOMAIN, DNS_ADDRESS, DNS_NAMESPACE, DNS_SERVICE, FrontendName,
+    POD_NETWORK,
 };
 use gantry_model::spec::PortMapping;
 
@@ -75,6 +76,19 @@ impl Zone {
             _ => None,
         };
         Some(record.unwrap_or(ZoneRecord::Missing))
+    }
+
+    /// Returns whether a name belongs to a frontend of the pod network that has no AAAA records, even if its endpoints have IPv6.
+    #[must_use]
+    pub fn is_single_stack(&self, name: &str) -> bool {
+        let name = name.trim_end_matches('.').to_ascii_lowercase();
+        let entries = FrontendName::parse(&name).and_then(|name| {
+            self.entries_on(
+                POD_NETWORK,
+                &format!("{}.{}.svc.{CLUSTER_DOMAIN}", name.frontend, name.namespace),
+            )
+        });
+        entries.into_iter().flatten().any(|entry| !entry.service.ipv6)
     }
 
     /// Returns the name of an address of the pod network.

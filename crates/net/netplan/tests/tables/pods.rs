@@ -293,3 +293,22 @@ fn a_host_port_leads_to_a_pod_that_is_not_ready() {
     network.add_service(web);
     assert_eq!(network.plan().endpoints(), [address].into());
 }
+
+#[test]
+fn only_a_dual_stack_service_has_aaaa_records() {
+    for resolves_to_ipv6 in [false, true] {
+        let (mut network, client) = with_client(network(), "bank", &[POD_NETWORK]);
+        let mut web = frontend(7, "shop", "web");
+        web.networks.values_mut().for_each(|attached| attached.ipv6 = true);
+        web.traffic.resolves_to_ipv6 = resolves_to_ipv6;
+        network.add_service(web);
+        let plan = network.plan();
+        assert!(plan.has_ipv6(), "its node ports answer over IPv6 in any case");
+        let addresses = plan.zone.lookup_ipv6(client, &[Ipv4Addr::new(10, 192, 0, 7)]);
+        assert_eq!(addresses.len(), usize::from(resolves_to_ipv6));
+        assert_eq!(
+            plan.zone.is_single_stack("web-0.web.shop.svc.cluster.local."),
+            !resolves_to_ipv6
+        );
+    }
+}

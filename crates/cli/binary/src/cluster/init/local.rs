@@ -142,6 +142,10 @@ fn initialize(global: &Global, args: &InitArgs) -> Outcome {
         }
     }
     let advertise = advertised(args);
+    let dual_stack = match &args.dual_stack {
+        Some(switch) => switch == "on",
+        None => gantry_rpc::local_address::is_ipv6(&advertise),
+    };
     let config = InitConfig {
         data_dir: args.data_dir.clone(),
         advertise: advertise.clone(),
@@ -152,6 +156,7 @@ fn initialize(global: &Global, args: &InitArgs) -> Outcome {
             node_prefix: args.node_prefix,
             service_pools: vec![pools.services],
             floating_pool: floating_pool(args).collect(),
+            dual_stack,
             heartbeat: args.heartbeat,
             lease: args.lease,
             certificate_lifetime: args.certificate_lifetime,

@@ -46,6 +46,9 @@ pub struct InitArgs {
     /// Unused addresses of the nodes' network, as floating addresses for gateways and load balancers: IP, FIRST-LAST or a CIDR
     #[arg(long, value_name = "RANGE")]
     floating_pool: Vec<FloatingRange>,
+    /// Give IPv6 addresses to pods, Services and all networks that are not internal [default: on if the advertised address is IPv6]
+    #[arg(long, value_name = "SWITCH", value_parser = ["on", "off"])]
+    dual_stack: Option<String>,
     /// Agent heartbeat interval
     #[arg(long, value_name = "DURATION", default_value_t = ClusterConfig::default().heartbeat)]
     heartbeat: DurationMs,

@@ -121,6 +121,9 @@ pub struct UpdateArgs {
     /// Remove floating addresses that are not in use
     #[arg(long, value_name = "RANGE")]
     remove_floating_pool: Vec<FloatingRange>,
+    /// Give IPv6 addresses to pods, Services and all networks that are not internal
+    #[arg(long, value_name = "SWITCH", value_parser = ["on", "off"])]
+    dual_stack: Option<String>,
     /// Resolve a name in replicas like another name, or to an IPv4 address; *.NAME stands for all names below NAME
     #[arg(long, value_name = "NAME=TARGET", value_parser = DnsRule::rewrite)]
     dns_rewrite: Vec<DnsRule>,
@@ -283,6 +286,7 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
         remove_pools: args.remove_pool.iter().map(ToString::to_string).collect(),
         add_floating_pools: args.add_floating_pool.iter().map(ToString::to_string).collect(),
         remove_floating_pools: args.remove_floating_pool.iter().map(ToString::to_string).collect(),
+        dual_stack: args.dual_stack.as_deref().map(|switch| switch == "on"),
         set_dns_rules: dns_rules.map(ToString::to_string).collect(),
         remove_dns_rules: args.remove_dns_rule.clone(),
         set_signature_rule: None,

@@ -150,7 +150,8 @@ structs! {
     StickyCookie { client: name path max_age attributes; }
     TrafficPolicy {
         client: affinity_timeout is_internal_local is_external_local health_check_port external_addresses
-            wants_floating_address requested_floating_address restricted_ports allowed_clients has_other_proxy;
+            wants_floating_address requested_floating_address restricted_ports allowed_clients has_other_proxy
+            resolves_to_ipv6;
     }
     UrlRedirect { client: pattern location status; }
     UserSpec { client: groups; }

@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use gantry_model::resource::{FrontendSpec, Kind, Resource, ResourceKey, Spec};
 use gantry_model::spec::{EndpointMode, IngressRule, Protocol};
 use gantry_model::system_ports::{self, SERVER_USE};
+use gantry_model::version::ClusterVersion;
 use gantry_model::{ApiError, Name, ReplicaId, pools};
 use gantry_reconcile::claims::{AddressAllocator, RouteAllocator, check_conflicts};
 use gantry_state::{Claim, Claimant, Source, State};
@@ -50,6 +51,10 @@ fn check_addresses(state: &State, frontend: Claimant<'_>, spec: &FrontendSpec) -
     let Some(config) = state.cluster().map(|cluster| &cluster.config) else {
         return Ok(());
     };
+    if spec.traffic.resolves_to_ipv6 && config.version < ClusterVersion::TRIALS {
+        let reason = format!("IPv6 addresses require cluster version {}", ClusterVersion::TRIALS);
+        return Err(ApiError::invalid(frontend.object(), reason).hint("finish the upgrade of the cluster"));
+    }
     let service_pools = &config.service_pools;
     let all_pools = [config.replica_pools.as_slice(), service_pools.as_slice()].concat();
     for address in &spec.traffic.external_addresses {

@@ -46,6 +46,7 @@ pub fn with_status(state: &State, network: &Resource) -> Resource {
         status.attachable |= attached.attachable;
         status.ipv6 |= attached.ipv6;
     }
+    status.ipv6 |= state.is_dual_stack() && !internal && !status.services.is_empty();
     let status = Some(status);
     let subnet = subnet_of(network);
     Resource {

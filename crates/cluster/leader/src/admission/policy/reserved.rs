@@ -288,6 +288,7 @@ impl<'a> Finder<'a> {
             restricted_ports: _,
             allowed_clients: _,
             has_other_proxy: _,
+            resolves_to_ipv6: _,
             // An administrator has set the pool aside for this.
             wants_floating_address: _,
             requested_floating_address: _,

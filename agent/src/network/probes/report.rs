@@ -4,18 +4,21 @@
 //! in the order of IDs, and lists its own together with the firewall rules that block them.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 use std::time::Duration;
 
 use gantry_datapath::{BlockingRule, InboundTraffic, Probe, ProbeOutcome, ProbePath, ProbeScope, Prober};
-use gantry_model::NodeId;
 use gantry_model::assignment::{FrontendAssignment, PeerAssignment};
 use gantry_model::spec::{PortMode, Protocol};
+use gantry_model::{NodeId, ServiceId};
+use gantry_netplan::AddressFamilies;
 use gantry_proto::api::path_probe::{Outcome, Path};
 use gantry_proto::api::{DataPathReport, EntryPoint, FirewallRule, PathProbe};
+use gantry_rpc::local_address::default_source;
 use tokio::time::timeout;
 
 use super::{NetworkProbes, PEERS_PROBED_MAX};
+use crate::network::host_ports::address_families;
 use crate::node::cluster_view::ClusterView;
 
 /// The report of an overloaded node omits the probes, rather than missing the server's timeout of 10 s.
@@ -23,7 +26,11 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(7);
 /// Maximum number of published ports that are tested on a node. With the two of the ingress, that makes 32.
 const PUBLISHED_PORTS_MAX: usize = 30;
 /// The client for which the firewall of a node without peers is inspected (RFC 5737).
-const EXAMPLE_CLIENT: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
+const EXAMPLE_CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1));
+/// The same for a node with an IPv6 address (RFC 3849).
+const EXAMPLE_CLIENT_IPV6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1));
+/// Maximum number of services that a report names for lacking an address family.
+const AFFECTED_SERVICES_MAX: usize = 8;
 
 /// A published port that has a ready replica.
 struct PublishedPort<'a> {
@@ -58,8 +65,18 @@ impl NetworkProbes {
             .into_iter()
             .map(|probe| encode_probe(probe, &peers))
             .collect();
+        let families = self.address.map(|address| address_families(&address.to_string()));
+        let has_ipv4_route = || default_source().is_some_and(|source| source.is_ipv4());
+        let lacks_ipv4 = families == Some(AddressFamilies::AdvertisesIpv6) && !has_ipv4_route();
+        let lacks_ipv6 = families == Some(AddressFamilies::Ipv4Only);
         Some(DataPathReport {
             probes,
+            lacks_ipv4,
+            lacks_ipv6,
+            affected_services: exposed_services(
+                &view,
+                |service| if has_ipv6(service) { lacks_ipv6 } else { lacks_ipv4 },
+            ),
             uptime_ms: prober.uptime().await.0,
             ..inbound.unwrap_or_default()
         })
@@ -67,9 +84,7 @@ impl NetworkProbes {
 
     /// Returns the TCP ports of another node that accept this node as a client. Its ingress is assumed to have the ports of this one.
     fn entry_points_of(&self, view: &ClusterView, peer: &PeerAssignment) -> Vec<(SocketAddr, u16)> {
-        let IpAddr::V4(address) = peer.address else {
-            return Vec::new();
-        };
+        let address = peer.address;
         let restricted = restricted_replicas(view);
         let mut published = published_ports(view, peer.id, address);
         published.retain(|port| {
@@ -95,9 +110,7 @@ impl NetworkProbes {
 
     /// Returns a report with the node's entry points, and with the rules that block traffic from its predecessor.
     async fn inspect_inbound(&self, prober: &Prober, view: &ClusterView) -> Option<DataPathReport> {
-        let IpAddr::V4(own) = self.address?.ip() else {
-            return None;
-        };
+        let own = self.address?.ip();
         let mut entry_points = Vec::new();
         let mut traffic = Vec::new();
         for published in published_ports(view, self.node, own) {
@@ -123,10 +136,15 @@ impl NetworkProbes {
         }
         let predecessor = view.peers_after(self.node).last();
         traffic.extend(predecessor.map(|peer| InboundTraffic::Replica(peer.subnet)));
-        let client = match predecessor.map(|peer| peer.address) {
-            Some(IpAddr::V4(address)) => address,
-            Some(IpAddr::V6(_)) | None => EXAMPLE_CLIENT,
+        let example = if own.is_ipv4() {
+            EXAMPLE_CLIENT
+        } else {
+            EXAMPLE_CLIENT_IPV6
         };
+        let client = predecessor.map(|peer| peer.address);
+        let client = client
+            .filter(|client| client.is_ipv4() == own.is_ipv4())
+            .unwrap_or(example);
         let mut rules = prober.inbound_rules(client, own, &traffic).await.ok()?.into_iter();
         // A port that is open only to certain clients is not meant to be reached by a node.
         entry_points.retain_mut(|entry_point| {
@@ -143,15 +161,39 @@ impl NetworkProbes {
     }
 }
 
+fn has_ipv6(service: &FrontendAssignment) -> bool {
+    service.networks.values().any(|network| network.ipv6)
+}
+
+/// Names the selected services that exchange traffic with other machines through this node: from a replica, or at a published port.
+fn exposed_services(view: &ClusterView, is_selected: impl Fn(&FrontendAssignment) -> bool) -> Vec<String> {
+    let local: BTreeSet<ServiceId> = view.running().map(|replica| replica.service).collect();
+    let is_exposed = |service: &FrontendAssignment| {
+        let has_access = service.networks.values().any(|network| !network.internal);
+        let is_published = service.ports.iter().any(|port| port.mode == PortMode::Ingress);
+        !service.node_access.is_gateway && (is_published || (has_access && local.contains(&service.id)))
+    };
+    let services = view.services.values();
+    services
+        .filter(|service| is_selected(service) && is_exposed(service))
+        .map(|service| format!("{}/{}", service.namespace, service.name))
+        .take(AFFECTED_SERVICES_MAX)
+        .collect()
+}
+
 /// Returns the ports that a node publishes at `address` and that lead to a ready replica.
-fn published_ports(view: &ClusterView, node: NodeId, address: Ipv4Addr) -> Vec<PublishedPort<'_>> {
+fn published_ports(view: &ClusterView, node: NodeId, address: IpAddr) -> Vec<PublishedPort<'_>> {
     let mut published = Vec::new();
-    for service in view.services.values() {
+    for service in view
+        .services
+        .values()
+        .filter(|service| address.is_ipv4() || has_ipv6(service))
+    {
         for spec in &service.ports {
             let is_at_address = spec.interface.is_none()
-                && spec
-                    .host_ip
-                    .is_none_or(|bound| bound == address || bound == Ipv4Addr::UNSPECIFIED);
+                && spec.host_ip.is_none_or(|bound| {
+                    bound == address || (bound.is_unspecified() && bound.is_ipv4() == address.is_ipv4())
+                });
             let Some(port) = spec.published.filter(|_| is_at_address) else {
                 continue;
             };

@@ -102,7 +102,12 @@ impl ProbedNode<'_> {
     /// Returns whether the node passes no IPv4 packets between replicas.
     fn cannot_forward(&self) -> bool {
         self.probes(Path::LocalReplica, Outcome::Failed)
-            .any(|probe| !probe.address.contains(':'))
+            .any(|probe| !is_ipv6(probe))
+    }
+
+    /// Returns whether the node's probe server answers over IPv6, which it does only while one of the node's networks has that.
+    fn serves_ipv6(&self) -> bool {
+        self.probes(Path::LocalReplica, Outcome::Passed).any(is_ipv6)
     }
 
     fn lacks_tunnel_to_any(&self, nodes: &ProbedNodes<'_>) -> bool {
@@ -143,11 +148,13 @@ fn check_local(check: &mut Check, node: &ProbedNode<'_>) {
     }
 }
 
-/// A firewall may block some destinations on purpose, so one that is reached is enough.
+/// A firewall may block some destinations on purpose, so one that is reached in each family is enough.
 fn check_outbound(check: &mut Check, node: &ProbedNode<'_>) {
-    if node.probes(Path::Outbound, Outcome::Passed).next().is_none()
-        && let Some(probe) = node.probes(Path::Outbound, Outcome::Failed).next()
-    {
+    let has_no_success = |failed: &&PathProbe| {
+        let mut passed = node.probes(Path::Outbound, Outcome::Passed);
+        !passed.any(|probe| is_ipv6(probe) == is_ipv6(failed))
+    };
+    if let Some(probe) = node.probes(Path::Outbound, Outcome::Failed).find(has_no_success) {
         let reason = format!(
             "its replicas cannot make outbound connections that the node itself can make ({})",
             describe(probe)
@@ -165,6 +172,12 @@ fn check_remote(check: &mut Check, node: &ProbedNode<'_>, nodes: &ProbedNodes<'_
         if node.cannot_forward() || target.cannot_forward() || node.lacks_tunnel_to(&probe.node) {
             continue;
         }
+        // One finding covers both families.
+        let mut failed = node.probes(Path::RemoteReplica, Outcome::Failed);
+        let fails_over_ipv4 = failed.any(|other| other.node == probe.node && !is_ipv6(other));
+        if is_ipv6(probe) && (fails_over_ipv4 || !node.serves_ipv6() || !target.serves_ipv6()) {
+            continue;
+        }
         let inbound_rule = target.report.inbound_rule.as_ref();
         if probe.rule.is_none() && inbound_rule.is_some() {
             let reason = format!("its replicas cannot be reached from those of {}", node.name);
@@ -180,6 +193,10 @@ fn check_remote(check: &mut Check, node: &ProbedNode<'_>, nodes: &ProbedNodes<'_
             check.add(Status::Error, &node.name, reason, remedy);
         }
     }
+}
+
+fn is_ipv6(probe: &PathProbe) -> bool {
+    probe.address.contains(':')
 }
 
 fn describe(probe: &PathProbe) -> String {

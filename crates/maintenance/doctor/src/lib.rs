@@ -48,6 +48,7 @@ pub fn check(survey: &Survey) -> Vec<Check> {
         members::backup(survey),
         volumes::volumes(survey),
     ];
+    checks.extend(network::families(survey));
     checks.extend(state::state(survey));
     checks.extend(tasks::tasks(survey));
     checks.extend(pools::floating_addresses(survey));

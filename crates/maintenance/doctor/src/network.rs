@@ -178,3 +178,40 @@ pub fn encryption(survey: &Survey) -> Check {
     }
     check
 }
+
+/// Names what cannot work on the nodes that lack an address family. Returns `None` if there is no such node.
+pub fn families(survey: &Survey) -> Option<Check> {
+    const ADD_IPV6: &str = "run `gantry cluster update --dual-stack on`; a service also needs a network that is not internal, and IPv6 \
+                            not disabled by `sysctls`";
+    const ENABLE_IPV6: &str = "remove `ipv6.disable=1` from the kernel's command line, and reboot the node";
+    let reports = survey.node_reports().into_iter();
+    let mut reports: Vec<_> = reports
+        .filter_map(|(name, report)| Some((name, report.data_path.as_ref()?)))
+        .collect();
+    reports.retain(|(_, report)| report.lacks_ipv4 || !report.affected_services.is_empty());
+    let summary = match reports.iter().filter(|(_, report)| report.lacks_ipv4).count() {
+        _ if reports.is_empty() => return None,
+        0 => format!("nodes without IPv6: {}", reports.len()),
+        count => format!(
+            "nodes without IPv4: {count}; there, builds and standalone containers on the default network have no outbound connections"
+        ),
+    };
+    let mut check = Check::new("families", Some(summary));
+    for (name, report) in reports
+        .iter()
+        .filter(|(_, report)| !report.affected_services.is_empty())
+    {
+        let services = report.affected_services.join(", ");
+        if report.lacks_ipv6 {
+            let reason =
+                format!("its kernel has no IPv6, so IPv6 connections to these services fail there: {services}");
+            check.add(Status::Warning, name, reason, ENABLE_IPV6);
+        } else {
+            let reason = format!(
+                "it has no IPv4 route, so these services without IPv6 have no outbound connections or published ports there: {services}"
+            );
+            check.add(Status::Warning, name, reason, ADD_IPV6);
+        }
+    }
+    Some(check)
+}

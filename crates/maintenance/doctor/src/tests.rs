@@ -522,3 +522,26 @@ fn the_state_is_ok_only_if_servers_were_compared_and_none_was_repaired() {
     use gantry_model::notification::AlertKind::{ServerDamaged, StateDiverged};
     assert_eq!(kinds, [ServerDamaged, StateDiverged]);
 }
+
+#[test]
+fn a_failed_ipv6_probe_is_reported_only_if_both_nodes_use_ipv6() {
+    let over_ipv6 = |path, outcome| PathProbe {
+        address: "fd67::1".to_string(),
+        ..path_probe(path, outcome)
+    };
+    for target_uses_ipv6 in [false, true] {
+        let mut survey = healthy();
+        let reply = &mut survey.views[0].reply;
+        let local = over_ipv6(Path::LocalReplica, Outcome::Passed);
+        data_path(reply, 1)
+            .probes
+            .extend(target_uses_ipv6.then(|| local.clone()));
+        data_path(reply, 0).probes = vec![
+            local,
+            path_probe(Path::RemoteReplica, Outcome::Passed),
+            over_ipv6(Path::RemoteReplica, Outcome::Failed),
+        ];
+        let check = super::data_path::data_path(&survey);
+        assert_eq!(check.findings.len(), usize::from(target_uses_ipv6));
+    }
+}

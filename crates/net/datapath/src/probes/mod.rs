@@ -256,10 +256,12 @@ fn plan_probes(plan: &Plan, scope: &ProbeScope) -> Vec<Planned> {
         planned.extend(local.map(|(path, address)| to_server(path, mapped_ipv6(address).into())));
     }
     for subnet in scope.peers.iter().filter(|subnet| plan.routes.contains_key(*subnet)) {
-        planned.push(to_server(
-            ProbePath::RemoteReplica(*subnet),
-            ProbeAddresses::of(*subnet).server.into(),
-        ));
+        let path = ProbePath::RemoteReplica(*subnet);
+        let server = ProbeAddresses::of(*subnet).server;
+        planned.push(to_server(path, server.into()));
+        if scope.is_thorough && plan.has_ipv6() {
+            planned.push(to_server(path, mapped_ipv6(server).into()));
+        }
     }
     let from_node = |destination: SocketAddr| Request {
         origin: Origin::Node,
@@ -284,8 +286,12 @@ async fn plan_outbound(links: &Links, plan: &Plan, scope: &ProbeScope) -> Result
     let mut planned = Vec::new();
     for destination in destinations {
         let address = destination.ip();
-        let is_other_machine = address.is_ipv4() && !address.is_loopback() && !own_addresses.contains(&address);
-        if is_other_machine && matches!(links.link_towards(address).await, Ok(Some(_))) {
+        let is_other_machine = !address.is_loopback() && !own_addresses.contains(&address);
+        let is_routable = match address {
+            IpAddr::V4(_) => true,
+            IpAddr::V6(address) => plan.has_ipv6() && !address.is_unicast_link_local(),
+        };
+        if is_other_machine && is_routable && matches!(links.link_towards(address).await, Ok(Some(_))) {
             planned.push(Planned::of_client(ProbePath::Outbound, Protocol::Tcp, destination));
         }
     }

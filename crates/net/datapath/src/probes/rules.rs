@@ -38,8 +38,8 @@ impl Prober {
     /// Fails before the first plan is applied, or if the firewall cannot be read.
     pub async fn inbound_rules(
         &self,
-        client: Ipv4Addr,
-        own: Ipv4Addr,
+        client: IpAddr,
+        own: IpAddr,
         traffic: &[InboundTraffic],
     ) -> Result<Vec<Option<BlockingRule>>, NetworkError> {
         let plan = self.plan()?;
@@ -51,17 +51,27 @@ impl Prober {
                 InboundTraffic::Replica(subnet) => {
                     let server = ProbeAddresses::of(plan.gateway.subnet).server;
                     let source = ProbeAddresses::of(subnet).client;
-                    vec![(PacketPath::Forward, source, server, (Protocol::Tcp, SERVER_PORT))]
+                    vec![(
+                        PacketPath::Forward,
+                        source.into(),
+                        server.into(),
+                        (Protocol::Tcp, SERVER_PORT),
+                    )]
                 }
                 InboundTraffic::Published { protocol, port, target } => vec![
                     (PacketPath::Published, client, own, (protocol, port)),
-                    (PacketPath::Forward, client, *target.ip(), (protocol, target.port())),
+                    (
+                        PacketPath::Forward,
+                        client,
+                        in_family_of(own, *target.ip()),
+                        (protocol, target.port()),
+                    ),
                 ],
                 InboundTraffic::Ingress(port) => vec![(PacketPath::Input, client, own, (Protocol::Tcp, port))],
             };
             let mut packets = Vec::new();
             for (path, source, destination, port) in hops {
-                packets.push(packet(&links, path, source.into(), destination.into(), port).await);
+                packets.push(packet(&links, path, source, destination, port).await);
             }
             rules.push(packets.iter().find_map(|packet| firewall.blocking_rule(packet)));
         }
@@ -91,6 +101,14 @@ impl Prober {
     }
 }
 
+/// Returns the address of a replica in the family of `other`.
+fn in_family_of(other: IpAddr, replica: Ipv4Addr) -> IpAddr {
+    match other {
+        IpAddr::V4(_) => replica.into(),
+        IpAddr::V6(_) => mapped_ipv6(replica).into(),
+    }
+}
+
 fn needs_rule(probe: &Probe, scope: &ProbeScope) -> bool {
     match (probe.path, probe.outcome) {
         (_, ProbeOutcome::Passed) | (ProbePath::EntryPoint, _) => false,
@@ -103,10 +121,7 @@ fn needs_rule(probe: &Probe, scope: &ProbeScope) -> bool {
 /// Describes the packet of a probe from the probe client, after translation.
 async fn packet_of(links: &Links, plan: &Plan, probe: &Probe) -> Packet {
     let addresses = ProbeAddresses::of(plan.gateway.subnet);
-    let in_family = |address: Ipv4Addr| match probe.destination.is_ipv4() {
-        true => IpAddr::V4(address),
-        false => IpAddr::V6(mapped_ipv6(address)),
-    };
+    let in_family = |address| in_family_of(probe.destination.ip(), address);
     let (path, destination) = match probe.path {
         ProbePath::Dns => (PacketPath::Input, probe.destination.ip()),
         ProbePath::VirtualIp => (PacketPath::Forward, in_family(addresses.server)),

@@ -61,8 +61,8 @@ impl Fixture {
     fn until_all_pass(&self) {
         eventually("all probes pass", || {
             let probes = self.probe_all();
-            // DNS over two protocols, two local paths in two families, and one each to a replica, a port and the outside.
-            assert_eq!(probes.len(), 9, "{probes:?}");
+            // DNS over two protocols, two local paths and a remote replica in two families, and one each to a port and the outside.
+            assert_eq!(probes.len(), 10, "{probes:?}");
             probes.iter().all(|probe| probe.outcome == ProbeOutcome::Passed)
         });
     }
@@ -168,7 +168,7 @@ fn blocked_probes_fail_and_name_the_rule() {
     let prober = second.datapath.prober();
     let rules = second.machine.run(move || async move {
         prober
-            .inbound_rules(underlay_address(1), underlay_address(2), &traffic)
+            .inbound_rules(underlay_address(1).into(), underlay_address(2).into(), &traffic)
             .await
     });
     let rules = rules.expect("the firewall is read");
@@ -185,7 +185,7 @@ fn blocked_probes_fail_and_name_the_rule() {
     let rules = second.machine.run(move || async move {
         let traffic = [80, 443].map(InboundTraffic::Ingress);
         prober
-            .inbound_rules(underlay_address(1), underlay_address(2), &traffic)
+            .inbound_rules(underlay_address(1).into(), underlay_address(2).into(), &traffic)
             .await
     });
     let rules = rules.expect("the firewall is read");

@@ -178,11 +178,10 @@ impl Cluster {
 
     fn initialise(&self, options: &[&str]) {
         let lease = format!("{}s", self.shape.lease_s);
+        let advertise = self.advertise_option("h1", 7600);
         let init = [
             "cluster",
             "init",
-            "--advertise",
-            "10.77.0.1:7600",
             "--heartbeat",
             "500ms",
             "--lease",
@@ -190,7 +189,7 @@ impl Cluster {
             "-o",
             "json",
         ];
-        let report = self.gantry(&[&init, options].concat());
+        let report = self.gantry(&[&init, &strings(&advertise)[..], options].concat());
         let report: Value = serde_json::from_str(&report.ok()).expect("cluster init prints JSON");
         for (role, field) in [("server", "server_token"), ("agent", "agent_token")] {
             let token = report[field]
@@ -202,9 +201,17 @@ impl Cluster {
         let servers: Vec<String> = self
             .servers()
             .iter()
-            .map(|host| format!("{}:7600", Lab::address(host)))
+            .map(|host| self.lab.endpoint(host, 7600))
             .collect();
         lock(&self.tokens).insert("servers", servers.join(","));
+    }
+
+    /// Returns `--advertise` with its value. The hosts of an IPv6-only lab have a default route, and so find their own address.
+    fn advertise_option(&self, host: &str, port: u16) -> Vec<String> {
+        match self.lab.is_ipv6_only() {
+            true => Vec::new(),
+            false => vec!["--advertise".to_string(), self.lab.endpoint(host, port)],
+        }
     }
 
     /// Returns the join token for a role.
@@ -243,20 +250,15 @@ impl Cluster {
 
     /// Starts the server on a host with extra `NAME=VALUE` environment variables.
     pub fn start_server_with(&self, host: &str, variables: &[&str]) {
-        let address = format!("{}:7600", Lab::address(host));
+        let advertise = self.advertise_option(host, 7600);
+        let first = self.lab.endpoint("h1", 7600);
         let token = self.token_file(&self.token("server"));
         let binary = self.program();
         let mut command = [&["env"], variables].concat();
-        command.extend([
-            binary.as_str(),
-            "server",
-            "--listen",
-            "0.0.0.0:7600",
-            "--advertise",
-            &address,
-        ]);
+        command.extend([binary.as_str(), "server"]);
+        command.extend(strings(&advertise));
         if host != "h1" {
-            command.extend(["--join", "10.77.0.1:7600", "--token-file", &token]);
+            command.extend(["--join", &first, "--token-file", &token]);
         }
         let process = self.lab.spawn(host, "server.log", &command);
         lock(&self.processes).insert(format!("server {host}"), process);
@@ -289,7 +291,7 @@ impl Cluster {
 
     /// `program` is the binary, after any wrapper.
     fn spawn_agent(&self, host: &str, program: &[&str], options: &[&str]) {
-        let address = format!("{}:7601", Lab::address(host));
+        let advertise = self.advertise_option(host, 7601);
         let token = self.token_file(&self.token("agent"));
         let parent = format!("gantry-{}-{host}", self.lab.name());
         let servers = self.token("servers");
@@ -299,16 +301,16 @@ impl Cluster {
             &servers,
             "--token-file",
             &token,
-            "--advertise",
-            &address,
             "--name",
             host,
             "--cgroup-parent",
             &parent,
         ];
-        let process = self
-            .lab
-            .spawn(host, "agent.log", &[program, &command[..], options].concat());
+        let process = self.lab.spawn(
+            host,
+            "agent.log",
+            &[program, &command[..], &strings(&advertise), options].concat(),
+        );
         lock(&self.processes).insert(format!("agent {host}"), process);
         let options = options.iter().map(ToString::to_string).collect();
         lock(&self.agent_options).insert(host.to_string(), options);
@@ -345,8 +347,7 @@ impl Cluster {
         }
         let agent_options = lock(&self.agent_options).get(host).cloned();
         if let Some(options) = agent_options {
-            let options: Vec<&str> = options.iter().map(String::as_str).collect();
-            self.start_agent_with(host, &options);
+            self.start_agent_with(host, &strings(&options));
         }
     }
 
@@ -544,6 +545,10 @@ impl Cluster {
             .expect("the replica is on a known node")
             .to_string()
     }
+}
+
+fn strings(owned: &[String]) -> Vec<&str> {
+    owned.iter().map(String::as_str).collect()
 }
 
 /// Ignores poisoning, so that a failed test can still print the cluster's state.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::{Cluster, CommandOutput, DEADLINE, Lab, Stopwatch, until};
+use crate::{Cluster, CommandOutput, DEADLINE, Stopwatch, until};
 
 /// A running container, as observed on its host rather than reported by the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,7 +21,7 @@ impl Cluster {
     /// Runs `gantry` against only the server on `host`.
     #[must_use]
     pub fn gantry_via(&self, host: &str, arguments: &[&str]) -> CommandOutput {
-        let server = format!("{}:7600", Lab::address(host));
+        let server = self.lab.endpoint(host, 7600);
         self.gantry_on(host, &[&["--server", &server], arguments].concat())
     }
 
@@ -147,8 +147,10 @@ impl Cluster {
     /// # Errors
     /// Returns an error if the request fails.
     pub fn fetch(&self, host: &str, port: u16) -> Result<String, String> {
-        let url = format!("http://{}:{port}/", Lab::address(host));
-        let output = self.lab.exec("h1", &["curl", "-s", "-S", "-m", "2", &url]);
+        let url = format!("http://{}/", self.lab.endpoint(host, port));
+        let output = self
+            .lab
+            .exec("h1", &["curl", "-s", "-S", "-m", "2", "--noproxy", "*", &url]);
         if output.code == 0 {
             Ok(output.out.trim().to_string())
         } else {

@@ -142,6 +142,21 @@ impl Lab {
         format!("10.77.0.{}", host.trim_start_matches('h'))
     }
 
+    /// Returns whether the lab was created with `--ipv6-only`.
+    #[must_use]
+    pub fn is_ipv6_only(&self) -> bool {
+        self.dir("ipv6-only").exists()
+    }
+
+    /// Returns `ADDRESS:PORT` of a host, in the lab's address family.
+    #[must_use]
+    pub fn endpoint(&self, host: &str, port: u16) -> String {
+        match self.is_ipv6_only() {
+            true => format!("[fd77::{}]:{port}", host.trim_start_matches('h')),
+            false => format!("{}:{port}", Self::address(host)),
+        }
+    }
+
     /// Runs a command of `deploy/lab` on this lab.
     ///
     /// # Panics

@@ -35,6 +35,7 @@ mod images;
 mod ingress;
 mod ingress_nodes;
 mod invalid_input;
+mod ipv6;
 mod isolation;
 mod kubernetes;
 mod leaks;

@@ -68,6 +68,7 @@ configs:
         access_log off;
         server {
           listen ${PORT};
+          listen [::]:${PORT};
           root /www;
           location = /slow { limit_rate 128k; }
         }
@@ -194,7 +195,7 @@ impl Site {
             keep_alive,
             connections,
         };
-        let mesh = |host: &String| format!("{}:8080", Lab::address(host));
+        let mesh = |host: &String| self.cluster.lab.endpoint(host, 8080);
         let fresh = hosts
             .iter()
             .map(|host| stream(format!("{host} fresh"), mesh(host), "/", false, 2));
@@ -219,6 +220,18 @@ impl Site {
             )
         });
         fresh.chain(kept).chain(slow).chain(inside).collect()
+    }
+
+    fn ingress_stream(&self, host: &str) -> Stream<'static> {
+        Stream {
+            name: format!("{host} ingress"),
+            host: "h1",
+            inside: None,
+            target: self.cluster.lab.endpoint(host, 80),
+            path: "/",
+            keep_alive: false,
+            connections: 2,
+        }
     }
 
     /// Stops each agent with `signal` and starts `program` in its place, during an update and under load.
@@ -314,6 +327,29 @@ fn stop_first_updates_drop_no_requests() {
 }
 
 #[test]
+fn an_update_and_a_drain_drop_no_requests_on_ipv6_only_hosts() {
+    let lab = Lab::up_with(1 + SHAPE.agents, &["--ipv6-only"]);
+    let site = Site::start_on(Cluster::start_on(lab, SHAPE), FIRST);
+    let hosts = site.cluster.agents();
+    let mut clients = site.clients();
+    clients.retain(|client| client.host != "h2");
+    let mut streams = site.streams(&hosts, &clients);
+    streams.extend(hosts.iter().map(|host| site.ingress_stream(host)));
+    let what = "update and drain over IPv6";
+    let load_stats = under_load(&site.cluster, &site.program, &streams, ("traffic", what), || {
+        site.apply(ManifestVars { version: "2", ..FIRST });
+        let _ = site.gantry(&["node", "drain", "h2"]);
+        until("the node is empty", || {
+            let left = site.cluster.containers("h2");
+            left.is_empty().then_some(()).ok_or(format!("{left:?}"))
+        });
+        site.until_settled(REPLICAS);
+    });
+    assert_enough_load(what, &load_stats, |_| true);
+    assert_none_failed(what, &load_stats);
+}
+
+#[test]
 fn scaling_drops_no_requests() {
     let site = Site::start(SHAPE, STOP_FIRST);
     site.assert_no_drops("scale to 2 and back", || {
@@ -366,15 +402,7 @@ fn changing_the_container_port_drops_no_requests() {
         let what = format!("container port changes to {port}");
         let hosts = site.cluster.agents();
         let mut streams = site.streams(&hosts, &[]);
-        streams.extend(hosts.iter().map(|host| Stream {
-            name: format!("{host} ingress"),
-            host: "h1",
-            inside: None,
-            target: format!("{}:80", Lab::address(host)),
-            path: "/",
-            keep_alive: false,
-            connections: 2,
-        }));
+        streams.extend(hosts.iter().map(|host| site.ingress_stream(host)));
         let event = || site.apply(ManifestVars { port, ..STOP_FIRST });
         let load_stats = under_load(&site.cluster, &site.program, &streams, ("traffic", &what), event);
         assert_none_failed(&what, &load_stats);

@@ -306,3 +306,19 @@ fn an_absolute_path_inside_the_project_is_a_path_on_the_node() {
     let _ = apply(&cluster, "h1").ok();
     assert_eq!(run(&cluster, "web", 1, "cat /site/index"), ["node\n"]);
 }
+
+#[test]
+fn services_that_share_a_host_path_see_the_same_files() {
+    let cluster = start();
+    let reader = "deploy: { replicas: 2 }, volumes: ['/srv/media:/media:ro'], depends_on: [writer]";
+    let writer = "volumes: ['/srv/media:/media']";
+    write_project(&cluster, "h1", &[("writer", writer), ("reader", reader)]);
+    let planned = plan(&cluster, "h1");
+    assert!(!planned.contains("different nodes"), "{planned}");
+    let _ = apply(&cluster, "h1").ok();
+    let _ = run(&cluster, "writer", 1, "touch /media/film");
+    assert_eq!(run(&cluster, "reader", 2, "ls /media"), ["film\n"; 2]);
+    let explained = cluster.gantry(&["explain", "reader"]).ok();
+    let reason = "by host path /srv/media, shared by reader and writer";
+    assert!(explained.contains(reason), "{explained}");
+}

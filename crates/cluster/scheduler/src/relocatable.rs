@@ -108,13 +108,21 @@ pub fn check_service_relocatable(state: &State, service: &Service) -> Result<(),
         return Err(NotRelocatable::BarePod);
     }
     check_spec(state, &service.spec)?;
-    if service.spec.placement.rebalance == Some(Rebalance::Off) {
+    if follows_host_path(state, service) {
+        Err(NotRelocatable::LocalData)
+    } else if service.spec.placement.rebalance == Some(Rebalance::Off) {
         Err(NotRelocatable::Disabled)
     } else if service.deleting || !service.quarantine.is_empty() {
         Err(NotRelocatable::Unstable)
     } else {
         Ok(())
     }
+}
+
+/// Whether the service is kept with another one that mounts its host path, so that a successor would be placed on the same node.
+fn follows_host_path(state: &State, service: &Service) -> bool {
+    let mut mounts = service.spec.data_paths();
+    service.metadata.follows_host_paths && mounts.any(|mount| state.path_partners(service, mount).next().is_some())
 }
 
 fn check_spec(state: &State, spec: &ServiceSpec) -> Result<(), NotRelocatable> {

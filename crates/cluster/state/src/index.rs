@@ -13,6 +13,7 @@ use imbl::{OrdMap, OrdSet};
 
 use crate::allocation_index::AllocationIndex;
 use crate::csi_index::CsiIndex;
+use crate::data_paths::DataPathIndex;
 use crate::frontends::{Claimant, FrontendIndex, set};
 use crate::image_quota::ImageUsage;
 use crate::owner_index::OwnerIndex;
@@ -62,6 +63,7 @@ pub(crate) struct Indexes {
     /// The revisions whose replicas have node-local data or writable files.
     pub(crate) revisions_with_data: OrdSet<(ServiceId, u32)>,
     pub(crate) csi: CsiIndex,
+    pub(crate) data_paths: DataPathIndex,
     pub(crate) owners: OwnerIndex,
     pub(crate) replica_labels: ReplicaLabelIndex,
     pub(crate) nodes_ready: Trie<()>,
@@ -129,6 +131,7 @@ impl Indexes {
                 for volume in service.spec.local_volumes(&service.namespace).chain(shares) {
                     set(&mut self.volume_users, (volume, service.id), is_present);
                 }
+                self.data_paths.set(service, is_present);
                 count_images(&mut self.service_images, &service.spec, is_present);
                 count_pinned_references(&mut self.pinned_references, &service.spec, is_present);
                 if let Some(index) = self.adoption_index(service) {

@@ -24,6 +24,7 @@ mod counts;
 mod csi;
 mod csi_index;
 mod data;
+mod data_paths;
 mod encoding;
 mod frontends;
 mod future_times;

@@ -10,7 +10,8 @@ use gantry_model::assignment::{Assignment, AssignmentKey, FrontendAssignment};
 use gantry_model::object::{NodeFacts, Replica};
 use gantry_model::phase::{Desired, Observed, Phase, StateReason};
 use gantry_model::spec::{
-    EndpointMode, Mode, NetworkAttachment, PortSpec, ServiceSpec, UpdateConfig, UpdateOrder, UpstreamProtocol,
+    EndpointMode, Mode, Mount, MountKind, NetworkAttachment, PortSpec, ServiceSpec, UpdateConfig, UpdateOrder,
+    UpstreamProtocol,
 };
 use gantry_model::trial::TrialVerdict;
 use gantry_model::version::ClusterVersion;
@@ -716,4 +717,24 @@ fn cluster_version_15_stores_no_setting_of_a_trial() {
     let refused = admission::apply(&cluster.state, &cluster.env, &application(&[("web", web)]), false);
     let error = refused.expect_err("a limit would be ignored").to_string();
     assert!(error.contains("require cluster version 16"), "{error}");
+}
+
+#[test]
+fn only_a_service_created_at_cluster_version_16_follows_host_paths() {
+    let mut cluster = Cluster::new();
+    let mut media = spec();
+    media.template.containers[0].spec.mounts.push(Mount {
+        target: "/media".to_string(),
+        read_only: false,
+        kind: MountKind::bind("/srv/media".to_string(), true),
+    });
+    for (version, name) in [(ClusterVersion::OLDEST, "old"), (ClusterVersion::TRIALS, "new")] {
+        let mut record = cluster.state.cluster().expect("it has one").clone();
+        record.config.version = version;
+        cluster.commit(&Transaction::new(Timestamp(1), vec![Op::put(Object::from(record))]));
+        media.labels.insert("release".to_string(), name.to_string());
+        cluster.apply(&application(&[("old", media.clone()), (name, media.clone())]));
+    }
+    let follows = |name| cluster.service(name).metadata.follows_host_paths;
+    assert_eq!((follows("old"), follows("new")), (false, true));
 }

@@ -455,7 +455,8 @@ pub fn objects() -> Vec<Object> {
             "rollout": { "from": 0, "to": 1, "kind": "update", "state": "running", "started_at": AT, "trial": trial },
             "suspension": "stopped",
             "metadata": {
-                "stop_timeout": 1_000, "revision_label": "hash", "slot_addresses": [{ "slot": { "index": 1 }, "address": "10.96.0.2" }],
+                "stop_timeout": 1_000, "revision_label": "hash", "follows_host_paths": true,
+                "slot_addresses": [{ "slot": { "index": 1 }, "address": "10.96.0.2" }],
             },
             "created_at": AT, "updated_at": AT,
         }))),

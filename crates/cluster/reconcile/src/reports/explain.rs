@@ -223,6 +223,9 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
     replicas.sort_by_key(|replica| (replica.slot, std::cmp::Reverse((replica.created_at, replica.id))));
     diagnosis.reasons.extend(relocations(state, &replicas));
     replicas.dedup_by_key(|replica| replica.slot);
+    // A replica that is blocked by its node has named the path already.
+    let first = replicas.first().filter(|_| diagnosis.replicas.is_empty());
+    let shared_path = first.and_then(|replica| volumes::path_group::explain(state, replica));
     for replica in replicas.iter().filter(|replica| !replica.is_endpoint()) {
         let Some(text) = not_serving_reason(replica) else {
             continue;
@@ -266,6 +269,7 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
         }
         diagnosis.replica_reason.get_or_insert((names, reason));
     }
+    diagnosis.reasons.extend(shared_path);
     diagnosis
 }
 
@@ -564,7 +568,8 @@ fn explain_replica(state: &State, replica: &Replica) -> Diagnosis {
     reasons.extend(unready_containers(replica));
     reasons.extend(node_problem(state, replica));
     let fence = blocked_by_node(state, replica);
-    reasons.extend(fence.iter().map(|(reason, _)| reason.clone()));
+    let held = fence.as_ref().map(|(reason, _)| reason.clone());
+    reasons.extend(held.or_else(|| volumes::path_group::explain(state, replica)));
     if let Some(explanation) = &replica.explanation {
         reasons.push(explanation.summary.clone());
         reasons.extend(explanation.rejections.iter().map(|rejection| {

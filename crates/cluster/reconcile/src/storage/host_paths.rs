@@ -1,7 +1,6 @@
 //! Finds services that exchange data through a host path but may run on different nodes.
 //!
-//! They are not placed together like the users of a named volume, because the path may be a network file system, or be meant to
-//! differ between nodes.
+//! These are the cases in which a [`PathGroup`] does not keep them together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -9,9 +8,17 @@ use std::path::Path;
 use gantry_model::object::Service;
 use gantry_model::resource::LabelSelector;
 use gantry_model::spec::{ConstraintKey, LocalKind, Mode, MountKind, ServiceAffinityRule, VolumeRule};
-use gantry_model::{Cause, Name, NodeId, Warning};
+use gantry_model::{Cause, Name, NodeId, ServiceId, Warning};
 use gantry_scheduler::{Tenant, meets_constraints};
 use gantry_state::State;
+
+use crate::storage::volumes::path_group::{PathGroup, would_spread};
+
+/// The remedy that both warnings of this module recommend.
+const OPT_OUT: (Cause, &str) = (
+    Cause::LocalData,
+    "if the path is the same on all nodes, set x-gantry.placement.volumes to ignore",
+);
 
 /// A bind mount of a service.
 struct HostPath<'a> {
@@ -20,6 +27,8 @@ struct HostPath<'a> {
     writes: bool,
     /// Up to two of the nodes that satisfy the service's constraints.
     nodes: Vec<NodeId>,
+    /// Identifies the services with which it is kept on one node, if there are any.
+    group: Option<ServiceId>,
 }
 
 impl HostPath<'_> {
@@ -27,6 +36,7 @@ impl HostPath<'_> {
     fn may_diverge_from(&self, other: &Self) -> bool {
         self.service.id != other.service.id
             && (self.writes || other.writes)
+            && (self.group.is_none() || self.group != other.group)
             && self
                 .nodes
                 .iter()
@@ -58,16 +68,26 @@ fn requires_node(rule: ServiceAffinityRule, within: Option<&ConstraintKey>) -> b
 }
 
 /// Returns a warning for each service of the namespace that mounts a host path of another service, or a path below it, if one of
-/// them writes to it and their placement rules allow different nodes. Global services and those with `volumes: ignore` are exempt.
+/// them writes to it and they may run on different nodes. Global services and those with `volumes: ignore` are exempt.
+///
+/// Where the services are kept together, one with several replicas gets a warning that these are not spread.
 #[must_use]
 pub fn host_path_warnings(state: &State, namespace: &Name) -> BTreeMap<Name, Warning> {
-    let services = state.services_in(namespace);
-    let mounts: Vec<HostPath<'_>> = services.flat_map(|service| host_paths(state, service)).collect();
+    let mut warnings = BTreeMap::new();
+    let mut mounts: Vec<HostPath<'_>> = Vec::new();
+    for (service, group) in with_groups(state, namespace) {
+        let id = group.as_ref().map(|group| group.id);
+        mounts.extend(host_paths(state, service, id));
+        if let Some(group) = group.filter(|_| would_spread(state, service)) {
+            let reason = format!("all replicas run on one node because of {}", group.description);
+            let remedy = Some(OPT_OUT);
+            warnings.insert(service.name.clone(), Warning { reason, remedy });
+        }
+    }
     let mut users: BTreeMap<&Path, Vec<&HostPath<'_>>> = BTreeMap::new();
     for mount in &mounts {
         users.entry(mount.path).or_default().push(mount);
     }
-    let mut warnings = BTreeMap::new();
     for mount in &mounts {
         // A mount of the root directory exposes the node, not the data of a service.
         let enclosing = mount.path.ancestors().filter(|path| path.parent().is_some());
@@ -79,8 +99,7 @@ pub fn host_path_warnings(state: &State, namespace: &Name) -> BTreeMap<Name, War
                 mount.path.display(),
                 other.service.name
             );
-            let hint = "if the path is the same on all nodes, set x-gantry.placement.volumes to ignore";
-            let remedy = Some((Cause::LocalData, hint));
+            let remedy = Some(OPT_OUT);
             warnings
                 .entry(mount.service.name.clone())
                 .or_insert(Warning { reason, remedy });
@@ -89,14 +108,43 @@ pub fn host_path_warnings(state: &State, namespace: &Name) -> BTreeMap<Name, War
     warnings
 }
 
-fn host_paths<'a>(state: &State, service: &'a Service) -> Vec<HostPath<'a>> {
+/// A [`PathGroup`] whose members stay on one node.
+#[derive(Clone)]
+struct Together {
+    id: ServiceId,
+    description: String,
+}
+
+/// Returns the services of the namespace, each with the group that it stays with. A group is evaluated once for all members.
+fn with_groups<'a>(state: &'a State, namespace: &'a Name) -> Vec<(&'a Service, Option<Together>)> {
+    let mut known: BTreeMap<ServiceId, Option<Together>> = BTreeMap::new();
+    let mut services = Vec::new();
+    for service in state.services_in(namespace).filter(|service| !is_exempt(service)) {
+        if !known.contains_key(&service.id)
+            && service.spec.data_paths().next().is_some()
+            && let Some(group) = PathGroup::of(state, service, &service.spec)
+        {
+            let together = group.is_together().then(|| Together {
+                id: service.id,
+                description: group.describe(),
+            });
+            known.extend(group.services().map(|id| (id, together.clone())));
+        }
+        services.push((service, known.get(&service.id).cloned().flatten()));
+    }
+    services
+}
+
+fn is_exempt(service: &Service) -> bool {
     let spec = &*service.spec;
     let is_global = matches!(spec.mode, Mode::Global | Mode::GlobalJob);
     // A cron job represents its runs.
     let is_run = service.owner.is_some() || spec.is_one_off();
-    if service.deleting || is_run || is_global || spec.placement.volumes == VolumeRule::Ignore {
-        return Vec::new();
-    }
+    service.deleting || is_run || is_global || spec.placement.volumes == VolumeRule::Ignore
+}
+
+fn host_paths<'a>(state: &State, service: &'a Service, group: Option<ServiceId>) -> Vec<HostPath<'a>> {
+    let spec = &*service.spec;
     let data = spec.local_data(&service.namespace);
     let written: BTreeSet<String> = data
         .filter_map(|(kind, path)| (kind == LocalKind::Bind).then_some(path))
@@ -116,6 +164,7 @@ fn host_paths<'a>(state: &State, service: &'a Service) -> Vec<HostPath<'a>> {
                 path: Path::new(source),
                 writes: written.contains(source),
                 nodes: nodes.clone(),
+                group,
             });
         }
     }

@@ -56,7 +56,22 @@ impl MoveGroup {
             });
         }
         let group = Self::collect(state, record, &|key| state.volume_node(key), |_| true)?;
+        group.check_shared_paths(state)?;
         group.check_undisputed(state).map(|()| group)
+    }
+
+    /// Checks that no user would leave a host path that another service writes for it. A restore or a promotion may do that.
+    fn check_shared_paths(&self, state: &State) -> Result<(), MoveError> {
+        let users = self.services.iter().filter_map(|id| state.service(*id));
+        let mut shared = users.flat_map(|user| volumes::path_group::shared_files(state, user));
+        shared
+            .find(|record| record.node == self.source)
+            .map_or(Ok(()), |record| {
+                Err(MoveError::HostPath {
+                    user: record.user.clone(),
+                    volume: record.kind.describe(&record.name),
+                })
+            })
     }
 
     /// Checks that the names refer to the newest copies.

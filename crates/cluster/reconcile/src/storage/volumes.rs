@@ -1,5 +1,5 @@
 //! Placement constraints from node-local data: which services must share a node, and which node that is. [`conflicts`] rejects
-//! services that contradict them.
+//! services that contradict them, and [`path_group`] adds the services that share a host path.
 //!
 //! **Invariant:** a pinned replica is placed only on the node that has its data. If one user of a volume is pinned, all are.
 //! Out of scope: recording where data is (`state`), choosing a node for new data (`scheduler`).
@@ -19,6 +19,7 @@
 //! A replica whose own volumes are on two nodes, like that of `backup` in the third row, has no acceptable node.
 
 mod conflicts;
+pub(crate) mod path_group;
 
 use std::collections::BTreeSet;
 
@@ -178,21 +179,13 @@ impl<'a> Group<'a> {
 
     /// What the replicas that share a node reserve in total.
     fn reserved(&self) -> (MilliCpu, ByteSize) {
-        let mut cpu = 0u64;
-        let mut memory = 0u64;
-        for member in &self.members {
+        total_reserved(self.members.iter().map(|member| {
             // With a volume for each slot, only one replica of the service has to share the node.
-            let has_shared_volume = shared_volume(self.state, member.service, member.spec).is_some();
-            let count = if has_shared_volume {
-                replicas(member.spec).max(1)
-            } else {
-                1
-            };
-            let (MilliCpu(cpu_each), ByteSize(memory_each)) = member.spec.reserved();
-            cpu = cpu.saturating_add(cpu_each.saturating_mul(count.into()));
-            memory = memory.saturating_add(memory_each.saturating_mul(count.into()));
-        }
-        (MilliCpu(cpu), ByteSize(memory))
+            match shared_volume(self.state, member.service, member.spec) {
+                Some(_) => (member.spec, replicas(member.spec)),
+                None => (member.spec, 1),
+            }
+        }))
     }
 
     /// Whether a replica of another slot uses the volume on the node and will stay there.
@@ -220,6 +213,19 @@ impl<'a> Group<'a> {
                 .flat_map(|spec| spec.external_volumes.iter())
                 .any(|name| name.replace(VOLUME_SLOT, &slot.to_string()) == claim.name)
     }
+}
+
+/// What the given numbers of replicas of each spec reserve in total. A service that is scaled to zero counts as one replica.
+fn total_reserved<'a>(counted: impl Iterator<Item = (&'a ServiceSpec, u32)>) -> (MilliCpu, ByteSize) {
+    let mut cpu = 0u64;
+    let mut memory = 0u64;
+    for (spec, count) in counted {
+        let count = u64::from(count.max(1));
+        let (MilliCpu(cpu_each), ByteSize(memory_each)) = spec.reserved();
+        cpu = cpu.saturating_add(cpu_each.saturating_mul(count));
+        memory = memory.saturating_add(memory_each.saturating_mul(count));
+    }
+    (MilliCpu(cpu), ByteSize(memory))
 }
 
 /// Whether a replica on the node uses the claim's data, and has no reason to leave.
@@ -345,7 +351,7 @@ fn describe_slot(claims: &[VolumeClaim], spec: &ServiceSpec) -> String {
     }
 }
 
-/// Whether a slot's replica with `spec` waits for the node of its data, by its own rule or that of a service it shares a volume with.
+/// Whether a slot's replica with `spec` waits for the node of its data, by its own rule or that of a service it shares data with.
 pub(crate) fn is_pinned(state: &State, service: &Service, spec: &ServiceSpec, slot: Slot) -> bool {
     let spec = &*spec.with_submitted(&state.submitted_volumes(spec, slot), slot);
     let has_data_or_joins = spec.has_local_data() || spec.joined_services().next().is_some();
@@ -354,6 +360,7 @@ pub(crate) fn is_pinned(state: &State, service: &Service, spec: &ServiceSpec, sl
         return true;
     }
     has_modified_file(state, service, spec, slot)
+        || path_group::pinning(state, Member { service, spec }, slot).is_some()
 }
 
 fn is_pinned_by_group(state: &State, service: &Service, spec: &ServiceSpec) -> bool {
@@ -413,10 +420,26 @@ pub(crate) fn demand(
         return Default::default();
     }
     let joined = joins::nodes(state, &service.namespace, spec);
-    if !has_data && joined.is_none() && !is_joined_by_others(state, service, slot) {
+    let has_data_paths = spec.data_paths().next().is_some();
+    let (mut preferred, mut demand) = if has_data || joined.is_some() || is_joined_by_others(state, service, slot) {
+        demand_of_group(state, ServiceRevision { service, spec }, slot, predecessor, joined)
+    } else if has_data_paths {
+        Default::default()
+    } else {
         return Default::default();
-    }
+    };
+    path_group::restrict(state, Member { service, spec }, slot, &mut preferred, &mut demand);
+    (preferred, demand)
+}
 
+/// The part of [`demand`] that follows from the slot's [`Group`]. `joined` are the nodes of the containers that it joins.
+fn demand_of_group(
+    state: &State,
+    ServiceRevision { service, spec }: ServiceRevision<'_>,
+    slot: Slot,
+    predecessor: Option<&Replica>,
+    joined: Option<Vec<NodeId>>,
+) -> (Vec<NodeId>, VolumeDemand) {
     let group = Group::of(state, service, spec);
     let own = slot_claims(state, service, spec, slot);
     let mut claims = group.claims(slot);
@@ -530,7 +553,7 @@ pub fn unconfirmed_volumes(state: &State, service: &Service, spec: &ServiceSpec,
         return Vec::new();
     }
     let group = Group::of(state, service, spec);
-    if !group.specs().any(has_secrets) {
+    if !group.specs().any(has_secrets) && !path_group::attracts_secrets(state, group.own()) {
         return Vec::new();
     }
     let mut unconfirmed = Vec::new();
@@ -617,7 +640,11 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Hint)
         return None;
     }
     let name = &node.name;
-    let what = describe_slot(&slot_claims(state, service, spec, replica.slot), spec);
+    let claims = slot_claims(state, service, spec, replica.slot);
+    let what = match path_group::pinning(state, Member { service, spec }, replica.slot) {
+        Some(group) if !spec.is_pinned() => group.describe(),
+        Some(_) | None => describe_slot(&claims, spec),
+    };
     if node.status == NodeStatus::Down {
         let failover = failover_hint(state, replica).unwrap_or_default();
         let status = if node.was_shut_down() {

@@ -11,6 +11,7 @@ mod depends;
 mod devices;
 mod drains;
 mod global;
+mod host_paths;
 mod job_ends;
 mod jobs;
 mod modified_files;

@@ -88,6 +88,10 @@ pub struct RecordMeta {
     /// The ports of a service that a user with host access has published. They also answer on the nodes' loopback addresses.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub loopback_ports: BTreeSet<u16>,
+    /// The service is placed with those that share its [host paths](crate::spec::ServiceSpec::data_paths). Set when it is created, so
+    /// that a service of an earlier release, whose path may be a network file system, keeps failing over.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub follows_host_paths: bool,
     /// When a node got each of its `NoExecute` taints, by key. The state machine maintains it.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub tainted_at: BTreeMap<String, Timestamp>,

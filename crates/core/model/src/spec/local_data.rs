@@ -59,13 +59,15 @@ impl Mount {
                 Some(device) if device.kind == "tmpfs" => Some(LocalKind::Memory),
                 Some(_) | None => Some(LocalKind::Named),
             },
-            MountKind::Bind { source, .. } => {
-                let is_system = SYSTEM_PATHS.iter().any(|path| Path::new(source).starts_with(path));
-                (!self.read_only && !is_system && !source.ends_with(".sock")).then_some(LocalKind::Bind)
-            }
+            MountKind::Bind { source, .. } => (!self.read_only && !is_system_path(source)).then_some(LocalKind::Bind),
             MountKind::Tmpfs { .. } => None,
         }
     }
+}
+
+/// Whether the source of a bind mount is a socket or one of the [`SYSTEM_PATHS`].
+pub(super) fn is_system_path(source: &str) -> bool {
+    source.ends_with(".sock") || SYSTEM_PATHS.iter().any(|path| Path::new(source).starts_with(path))
 }
 
 /// The common prefix of the anonymous volumes of a slot: `anon.SERVICE.SLOT.`. A service that is deleted and created again has a new

@@ -9,6 +9,7 @@ mod build_cache;
 mod confidential;
 mod container;
 mod cron;
+mod data_paths;
 mod demand;
 mod devices;
 mod disruption;
@@ -60,6 +61,7 @@ pub use container::{
     ContainerSpec, DeviceSpec, DnsPolicy, NamespaceMode, Ulimit, UlimitError, User, UserNamespace, WritableLayer,
 };
 pub use cron::{Concurrency, CronError, CronSchedule, CronSpec};
+pub use data_paths::DataPath;
 pub use demand::{DemandSpec, QUEUE_SIZE, QUEUE_TIMEOUT, SLEEP_AFTER};
 pub use devices::{DeviceGrant, GPU_KIND, WHOLE_DEVICE, format_devices, is_device, parse_device_fraction};
 pub use disruption::{Amount, SharedBudget};

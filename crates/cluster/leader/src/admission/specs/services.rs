@@ -200,13 +200,17 @@ fn create_service(
     create_pinned(builder, (namespace, name, id), spec, pulls, owner)
 }
 
+/// Whether all servers can read the fields that the previous release lacks.
+fn is_upgraded(state: &State) -> bool {
+    state
+        .cluster_version()
+        .is_none_or(|version| version >= ClusterVersion::TRIALS)
+}
+
 /// Removes the settings that servers of the previous release cannot read, until the cluster version is raised. They only turn off
 /// behaviour that does not exist before that. Settings that ask for such behaviour are rejected.
 fn fit_cluster_version(state: &State, object: &str, spec: &mut ServiceSpec) -> Result<(), ApiError> {
-    if state
-        .cluster_version()
-        .is_none_or(|version| version >= ClusterVersion::TRIALS)
-    {
+    if is_upgraded(state) {
         return Ok(());
     }
     let asks_for_trial = |engine: &RolloutEngine| match engine {
@@ -278,6 +282,9 @@ fn create_pinned(
     };
     if let Some(owner) = owner {
         service.set_managing_owner(owner.clone());
+    }
+    if is_upgraded(builder.state) && service.spec.data_paths().next().is_some() {
+        service.metadata.follows_host_paths = true;
     }
     let revision = service.revision_record(UpdateCause::Apply.to_string());
     builder.ops.push(Op::put(Object::Revision(revision)));

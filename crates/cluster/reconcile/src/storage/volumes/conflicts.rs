@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 
 use gantry_model::limits::VOLUME_GROUP_MAX;
 use gantry_model::object::{Node, Service, Slot};
-use gantry_model::spec::{LocalKind, Mode, PortMode, ServiceAffinityRule, ServiceSpec};
+use gantry_model::spec::{LocalKind, Mode, PortSpec, ServiceAffinityRule, ServiceSpec};
 use gantry_model::{ApiError, Cause, ErrorCode};
 use gantry_scheduler::meets_constraints;
 use gantry_state::{State, VolumeClaim};
@@ -131,11 +131,7 @@ fn replica_conflict(state: &State, service: &Service) -> Option<Conflict> {
     let obstacle = if (1..count).contains(&limit) {
         format!("max_replicas_per_node is {limit}")
     } else {
-        let port = spec
-            .ports
-            .iter()
-            .filter(|port| port.mode == PortMode::Host && port.published_last.is_none())
-            .find_map(|port| port.published)?;
+        let port = spec.ports.iter().find_map(PortSpec::fixed_host_port)?;
         format!("each publishes host port {port}")
     };
     let hint = "give each replica its own volume with 'x-gantry: {per_slot: true}' on the volume, or use a network file system";

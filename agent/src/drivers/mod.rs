@@ -27,7 +27,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures::future::BoxFuture;
-use gantry_datapath::{Connections, Drift, ListeningPorts, LocalAttachment, LocalPort, NetworkProblems, TunnelStatus};
+use gantry_datapath::{
+    Connections, Drift, ListeningPorts, LocalAttachment, LocalPort, MulticastUse, NetworkProblems, TunnelStatus,
+};
 use gantry_helper::Helpers;
 use gantry_image_store::ImageConfig;
 use gantry_lifecycle::{Attempt, Failure, RecoveredContainer};
@@ -496,6 +498,11 @@ pub trait Network: Send + Sync + 'static {
 
     /// Returns the TCP ports that a replica listens on, or `None` if it has no network namespace of its own.
     async fn listening(&self, replica: ReplicaId) -> Result<Option<ListeningPorts>, ApiError>;
+
+    /// Returns whether a replica has used multicast or broadcast, if the network is a real one.
+    async fn multicast_use(&self, _replica: ReplicaId) -> Result<MulticastUse, ApiError> {
+        Ok(MulticastUse::default())
+    }
 
     /// Creates a replica's network namespace.
     async fn attach(&self, replica: ReplicaId, address: Ipv4Addr) -> Result<PathBuf, ApiError>;

@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures::future::BoxFuture;
-use gantry_datapath::{Connections, Drift, ListeningPorts, NetworkProblems, NodeDatapath, Report, TunnelStatus};
+use gantry_datapath::{
+    Connections, Drift, ListeningPorts, MulticastUse, NetworkProblems, NodeDatapath, Report, TunnelStatus,
+};
 use gantry_model::net::Ipv4Net;
 use gantry_model::{ApiError, ReplicaId};
 use gantry_netplan::Plan;
@@ -166,6 +168,10 @@ impl Network for ServiceNetwork {
 
     async fn listening(&self, replica: ReplicaId) -> Result<Option<ListeningPorts>, ApiError> {
         Ok(self.datapath.listening(replica).await?)
+    }
+
+    async fn multicast_use(&self, replica: ReplicaId) -> Result<MulticastUse, ApiError> {
+        Ok(self.datapath.multicast_use(replica).await?)
     }
 
     async fn attach(&self, replica: ReplicaId, address: Ipv4Addr) -> Result<PathBuf, ApiError> {

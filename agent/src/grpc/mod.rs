@@ -37,10 +37,10 @@ use gantry_proto::internal::node_agent_server::NodeAgent;
 use gantry_proto::internal::{
     AnnounceStopReply, AnnounceStopRequest, BackUpVolumeReply, BackUpVolumeRequest, CancelBackupRequest,
     CheckBackupsRequest, CheckIsolationReply, DescribeMoveReply, DescribeMoveRequest, FetchManifestRequest,
-    FreezeVolumesRequest, GetBlobRequest, HashBlobReply, ListTagsReply, MakeDeltaReply, MakeDeltaRequest, PeakUsage,
-    PeakUsageRequest, PinImageRequest, PrepareRestoreRequest, PullVolumeRequest, PutManifestRequest,
-    RenameVolumeRequest, ResolveTagReply, RetainBlobRequest, SnapshotList, UploadPiece, UploadReply, UploadRequest,
-    UsageQuery, UsageSums, VolumeRepository,
+    FreezeVolumesRequest, GetBlobRequest, HashBlobReply, ListTagsReply, MakeDeltaReply, MakeDeltaRequest, MulticastUse,
+    MulticastUseRequest, PeakUsage, PeakUsageRequest, PinImageRequest, PrepareRestoreRequest, PullVolumeRequest,
+    PutManifestRequest, RenameVolumeRequest, ResolveTagReply, RetainBlobRequest, SnapshotList, UploadPiece,
+    UploadReply, UploadRequest, UsageQuery, UsageSums, VolumeRepository,
 };
 use gantry_rpc::keyed_limiter::KeyedLimiter;
 use gantry_rpc::require;
@@ -509,6 +509,16 @@ impl NodeAgent for NodeService {
         let caller = require(&request, &[Role::Agent])?;
         let is_confirmed = self.diagnostics.probes.confirms_isolation_of(&caller.id).await;
         Ok(Response::new(CheckIsolationReply { is_confirmed }))
+    }
+
+    async fn get_multicast_use(&self, request: Request<MulticastUseRequest>) -> Result<Response<MulticastUse>, Status> {
+        authorize(&request, &[Role::Server])?;
+        let replica = ReplicaId(request.get_ref().replica);
+        let found = self.shared.drivers.network.multicast_use(replica).await;
+        respond(found.map(|found| MulticastUse {
+            multicast: found.multicast,
+            broadcast: found.broadcast,
+        }))
     }
 
     async fn sum_usage(&self, request: Request<UsageQuery>) -> Result<Response<UsageSums>, Status> {

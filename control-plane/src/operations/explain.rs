@@ -17,7 +17,7 @@ use gantry_reconcile::{Target, WatchStatus, converged, demand_of_new_slot, remai
 use gantry_scheduler::{Headroom, NodeRemovalImpact, Request, SchedulerCache};
 use gantry_state::{Key, State};
 
-use super::{conditions, follow, machines, members, room};
+use super::{conditions, follow, machines, members, multicast, room};
 use crate::context::confidential::public_replica;
 use crate::context::lookup::{self, qualify};
 use crate::context::{Context, Cost};
@@ -29,19 +29,32 @@ const HEADROOM_MAX: u32 = 1000;
 /// Maximum number of nodes listed by name in a message.
 const NODES_LISTED_MAX: usize = 3;
 
-/// Forwards [`explain`] to the leader, the only server that knows which nodes still route to a draining replica. Falls
-/// back to this server if the leader is unavailable.
+/// Returns the leader's explanation, with what the nodes of the object's replicas add to it.
 ///
 /// # Errors
 /// Fails if no object matches the name.
-pub async fn explain_via_leader(context: &Context, request: ExplainRequest) -> Result<ExplainReply, ApiError> {
+pub async fn explain_for_client(context: &Context, request: ExplainRequest) -> Result<ExplainReply, ApiError> {
+    let mut reply = explain_via_leader(context, &request).await?;
+    // This server asks the nodes, because a slow one would make the forwarded call time out.
+    let state = context.raft.state();
+    if let Ok(Subject::Workload(target)) = find_subject(&state, &request)
+        && let Some(finding) = multicast::find(context, &state, target).await
+    {
+        finding.add_to(&mut reply);
+    }
+    Ok(reply)
+}
+
+/// Forwards [`explain`] to the leader, the only server that knows which nodes still route to a draining replica. Falls
+/// back to this server if the leader is unavailable.
+async fn explain_via_leader(context: &Context, request: &ExplainRequest) -> Result<ExplainReply, ApiError> {
     if let Some(mut leader) = members::leader(context) {
         let pending_reply = leader.explain(request.clone());
         if let Ok(Ok(reply)) = tokio::time::timeout(members::LEADER_TIMEOUT, pending_reply).await {
             return Ok(reply.into_inner());
         }
     }
-    explain(context, &request).await
+    explain(context, request).await
 }
 
 /// Explains a service, the current replica of a slot, a replica by ID, or a node.
@@ -67,9 +80,15 @@ fn host_of<'a>(state: &'a State, request: &ExplainRequest) -> Option<&'a Service
     })
 }
 
-fn explain_in(context: &Context, state: &State, request: &ExplainRequest) -> Result<ExplainReply, ApiError> {
+/// What a request names.
+enum Subject<'a> {
+    Node(&'a Node),
+    Workload(Target),
+}
+
+fn find_subject<'a>(state: &'a State, request: &ExplainRequest) -> Result<Subject<'a>, ApiError> {
     if !request.node.is_empty() {
-        return Ok(explain_node(context, state, lookup::node(state, &request.node)?));
+        return Ok(Subject::Node(lookup::node(state, &request.node)?));
     }
     let service = lookup::service(state, &request.namespace, &request.object);
     let target = match service.or_else(|error| host_of(state, request).ok_or(error)) {
@@ -79,11 +98,20 @@ fn explain_in(context: &Context, state: &State, request: &ExplainRequest) -> Res
             Err(ambiguous) if ambiguous.code != ErrorCode::NotFound => return Err(ambiguous),
             // A node's explanation covers all namespaces.
             Err(no_replica) if !qualify(&request.namespace, &request.object).0.is_empty() => return Err(no_replica),
-            Err(no_replica) => match lookup::node(state, &request.object) {
-                Ok(node) => return Ok(explain_node(context, state, node)),
-                Err(_) => return Err(no_replica),
-            },
+            Err(no_replica) => {
+                return lookup::node(state, &request.object)
+                    .map(Subject::Node)
+                    .or(Err(no_replica));
+            }
         },
+    };
+    Ok(Subject::Workload(target))
+}
+
+fn explain_in(context: &Context, state: &State, request: &ExplainRequest) -> Result<ExplainReply, ApiError> {
+    let target = match find_subject(state, request)? {
+        Subject::Node(node) => return Ok(explain_node(context, state, node)),
+        Subject::Workload(target) => target,
     };
     let explanation = gantry_reconcile::explain(state, target)
         .ok_or_else(|| ApiError::not_found(request.object.clone(), "no longer exists"))?;

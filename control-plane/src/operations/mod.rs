@@ -31,6 +31,7 @@ pub mod logs;
 pub mod machines;
 pub mod members;
 pub mod messages;
+mod multicast;
 pub mod nodes;
 pub mod notification_channels;
 pub mod plan;

@@ -200,6 +200,26 @@ fn host_mode_uses_the_addresses_and_links_of_the_node() {
 }
 
 #[test]
+fn dropped_multicast_is_explained() {
+    let (cluster, replicas) = start_town();
+    let explain = |service: &str| cluster.gantry(&["explain", service]).ok();
+    let _ = exec(&cluster, &replicas["web"][0], "ping -c 1 -W 1 224.0.0.1");
+    let explained = until("the multicast is reported", || {
+        let explained = explain("town/web");
+        match explained.contains("has used multicast, which the cluster's network drops") {
+            true => Ok(explained),
+            false => Err(explained),
+        }
+    });
+    assert!(
+        explained.contains("tasks.web") && explained.contains("network_mode: host"),
+        "{explained}"
+    );
+    let explained = explain("town/clerk");
+    assert!(!explained.contains("multicast"), "{explained}");
+}
+
+#[test]
 fn standalone_container_joins_only_an_attachable_network() {
     let (cluster, replicas) = start_town();
     let web = &replicas["web"];

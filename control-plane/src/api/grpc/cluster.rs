@@ -232,7 +232,7 @@ impl Cluster for ClusterService {
 
     async fn explain(&self, request: Request<ExplainRequest>) -> RpcResult<ExplainReply> {
         respond(match is_forwarded(&request) {
-            false => explain::explain_via_leader(&self.context, request.into_inner()).await,
+            false => explain::explain_for_client(&self.context, request.into_inner()).await,
             true => explain::explain(&self.context, request.get_ref()).await,
         })
     }

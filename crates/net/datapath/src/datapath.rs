@@ -4,6 +4,7 @@
 //! restart, the next apply starts from the kernel's state and replaces the whole ruleset atomically.
 //! Out of scope: when to apply (the agent) and what to apply (the plan).
 
+pub(crate) mod multicast;
 mod replicas;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -62,6 +62,7 @@ mod wireguard;
 pub use builds::load_build_rules;
 pub use config::Config;
 pub use connection_counters::{ConnectionCounters, ConnectionCounts, CountsByReplica};
+pub use datapath::multicast::MulticastUse;
 pub use datapath::{NetworkProblems, NodeDatapath, Report};
 pub use demand::ConnectionDemand;
 #[cfg(feature = "fuzzing")]

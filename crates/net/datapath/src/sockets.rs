@@ -103,13 +103,13 @@ pub(crate) async fn connections(path: &Path) -> Result<Option<Connections>, Netw
     }
     let read = || {
         let counters = read_statistics("snmp");
-        let states: &[u8] = match tcp_counter(&counters, "InSegs") {
+        let states: &[u8] = match table_counter(&counters, "Tcp:", "InSegs") {
             // Without a received segment, there is no connection.
             Some(0) => &[],
             _ => &STATES,
         };
         Ok(Connections {
-            accepted: tcp_counter(&counters, "PassiveOpens").unwrap_or_default(),
+            accepted: table_counter(&counters, "Tcp:", "PassiveOpens").unwrap_or_default(),
             ..inbound(&sockets(states)?)
         })
     };
@@ -117,13 +117,13 @@ pub(crate) async fn connections(path: &Path) -> Result<Option<Connections>, Netw
 }
 
 /// Reads a file of the calling thread's `/proc/net`, or nothing if that fails.
-fn read_statistics(name: &str) -> String {
+pub(crate) fn read_statistics(name: &str) -> String {
     std::fs::read_to_string(format!("/proc/thread-self/net/{name}")).unwrap_or_default()
 }
 
-/// Reads a counter of RFC 4022 from a row of names and a row of values.
-fn tcp_counter(counters: &str, name: &str) -> Option<u64> {
-    let mut rows = counters.lines().filter(|line| line.starts_with("Tcp:"));
+/// Reads a counter from a row of names and a row of values, which both start with `table`.
+pub(crate) fn table_counter(counters: &str, table: &str, name: &str) -> Option<u64> {
+    let mut rows = counters.lines().filter(|line| line.starts_with(table));
     let column = rows.next()?.split(' ').position(|title| title == name)?;
     rows.next()?.split(' ').nth(column)?.parse().ok()
 }

@@ -16,6 +16,7 @@ mod gateways;
 mod ipv6;
 mod isolation;
 mod local;
+mod multicast;
 mod names;
 mod policies;
 mod probes;

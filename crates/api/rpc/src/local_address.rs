@@ -65,7 +65,7 @@ pub fn is_ipv6(advertised: &str) -> bool {
     if let Ok(address) = host_of(advertised).parse::<IpAddr>() {
         return address.is_ipv6();
     }
-    // Debian resolves a machine's own name to 127.0.1.1, which says nothing about its network.
+    // Debian resolves a machine's own name to 127.0.1.1, which is no address of its network.
     let resolved = advertised.to_socket_addrs().into_iter().flatten();
     let addresses = resolved
         .map(|address| address.ip())

@@ -3,6 +3,7 @@
 //! **Invariant:** a replica is retired at most once per plan, and never placed in the plan that retires it.
 
 mod history;
+mod stable_addresses;
 
 use std::borrow::Cow;
 use std::cell::LazyCell;
@@ -21,7 +22,6 @@ use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_scheduler::{BudgetStatus, Disruption, Disruptions, Request, Stop, Tenant, eligible};
 use gantry_state::{Key, NewEvent, Object, Op, Precondition};
 
-use crate::claims::slot_addresses;
 use crate::name_allocator::NameAllocator;
 use crate::plan::{ServicePlan, View};
 use crate::quotas::resource_quotas::{Allowance, Refusal, check_required, lock_quota};
@@ -283,7 +283,7 @@ impl<'a> PlanBuilder<'a> {
             extra: ReplicaExtra {
                 is_initializer: initialization == Initialization::Due,
                 predecessors: writable_layers::predecessors(self.view.state, self.service, self.slot(slot), revision),
-                stable_addresses: slot_addresses::for_replica(self, slot, revision),
+                stable_addresses: stable_addresses::for_replica(self, slot, revision),
                 ..self.initial_extra(id, slot, revision)
             }
             .into(),

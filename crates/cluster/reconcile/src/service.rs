@@ -7,13 +7,12 @@ use gantry_scheduler::{Disruptions, Request};
 use gantry_state::{Op, State};
 
 use crate::builder::PlanBuilder;
-use crate::claims::slot_addresses;
 use crate::plan::{NoAcks, ServicePlan, View};
 use crate::requirements::by_slot::ReplicasBySlot;
 use crate::requirements::desired::wanted;
 use crate::rollouts::exposure;
 use crate::scheduling_gates;
-use crate::slots::{drain, eviction, fence, placement_status, preparation, reap, stage};
+use crate::slots::{addresses, drain, eviction, fence, placement_status, preparation, reap, stage};
 use crate::workloads::{cron, delete, job, orphans, renumber, replica_adoption, replicated, suspend};
 
 /// Interval at which a service that takes part in an adoption is checked again.
@@ -51,7 +50,7 @@ pub fn reconcile_in_pass(
         builder.requeue_at(view.now);
         return builder.finish_plan();
     }
-    if slot_addresses::update(&mut builder) {
+    if addresses::update(&mut builder) {
         return builder.finish_plan();
     }
     if replica_adoption::release_unselected(&mut builder) || replica_adoption::adopt_replicas(&mut builder) {

@@ -21,9 +21,8 @@ use rtnetlink::packet_route::route::{
 
 use crate::error::{NetlinkContext, errno};
 use crate::links::{Link, Links, mac_of};
-use crate::node::Names;
 use crate::routes::{output_link, route_mtu, with_mtu};
-use crate::{NetworkError, namespace, stable_addresses, sysctl};
+use crate::{NetworkError, sysctl};
 
 /// Route protocol of Gantry's IPv6 routes. Only their deletion is watched.
 pub(crate) const PROTOCOL: RouteProtocol = RouteProtocol::Other(106);
@@ -77,7 +76,7 @@ pub(crate) async fn ensure_replica(
     links
         .set_ipv6_route(to_replica.pref_source(mapped_ipv6(gateway)).build())
         .await?;
-    let addresses = stable_addresses::ipv6_addresses(interface);
+    let addresses = interface.ipv6_addresses();
     for address in &addresses {
         inside.add_ipv6_address(inner, *address).await?;
     }
@@ -92,29 +91,6 @@ pub(crate) async fn ensure_replica(
         .pref_source(addresses[0])
         .gateway(mapped_ipv6(gateway));
     inside.set_ipv6_route(default_route.build()).await
-}
-
-/// Takes IPv6 from the running replicas that have lost it. No rule would check their IPv6 packets any longer.
-pub(crate) async fn withdraw(links: &Links, names: &Names, plan: &Plan) -> Result<(), NetworkError> {
-    if plan.families == AddressFamilies::Ipv4Only {
-        return Ok(());
-    }
-    let routed = links.ipv6_host_routes().await?;
-    for (replica, address) in &plan.replicas {
-        if plan.replicas_ipv6.contains(replica) || !routed.contains_key(&mapped_ipv6(*address)) {
-            continue;
-        }
-        // With an address and a route, the replica's connections would time out instead of falling back to IPv4 at once.
-        let path = names.namespace(*replica);
-        if namespace::exists(&path) {
-            let removed = namespace::open_or_create(&path).await?.links.remove_mapped().await;
-            if let Err(error) = removed {
-                tracing::warn!(%error, %replica, "failed to remove the IPv6 address of a replica");
-            }
-        }
-        sysctl::set_if_present(&format!("ipv6/conf/{}/disable_ipv6", names.replica_link(*replica)), "1")?;
-    }
-    Ok(())
 }
 
 /// Sets the route to another node's replicas, and the route for packets with that node's mark, unless `present` has them.
@@ -189,7 +165,7 @@ impl Links {
     }
 
     /// Removes Gantry's routes and all mapped addresses from a replica's namespace.
-    async fn remove_mapped(&self) -> Result<(), NetworkError> {
+    pub(crate) async fn remove_mapped(&self) -> Result<(), NetworkError> {
         for route in self.ipv6_routes().await? {
             let removed = self.handle.route().del(route).execute().await;
             removed.context(|| "remove an IPv6 route".to_string())?;

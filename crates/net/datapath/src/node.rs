@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use gantry_model::ReplicaId;
 use gantry_model::net::Ipv4Net;
-use gantry_netplan::{Plan, TunnelLinks};
+use gantry_netplan::{AddressFamilies, Plan, TunnelLinks, mapped_ipv6};
 
 use crate::links::{Link, Links};
 use crate::routes::Target;
@@ -132,7 +132,7 @@ pub(crate) async fn ensure(links: &Links, names: &Names, plan: &Plan) -> Result<
     sysctl::set("ipv4/ip_forward", "1")?;
     let gateway = plan.gateway;
     let link = links.ensure_gateway(&names.link, gateway.address).await?;
-    ipv6::withdraw(links, names, plan).await?;
+    withdraw_ipv6(links, names, plan).await?;
     if plan.has_ipv6() {
         ipv6::ensure_gateway(links, plan, &names.link).await?;
     } else {
@@ -155,6 +155,29 @@ pub(crate) async fn ensure(links: &Links, names: &Names, plan: &Plan) -> Result<
         allow_loopback_sources(links, names, plan).await?;
     }
     underlay_mtu(links, names, plan).await
+}
+
+/// Takes IPv6 from the running replicas that have lost it. No rule would check their IPv6 packets any longer.
+async fn withdraw_ipv6(links: &Links, names: &Names, plan: &Plan) -> Result<(), NetworkError> {
+    if plan.families == AddressFamilies::Ipv4Only {
+        return Ok(());
+    }
+    let routed = links.ipv6_host_routes().await?;
+    for (replica, address) in &plan.replicas {
+        if plan.replicas_ipv6.contains(replica) || !routed.contains_key(&mapped_ipv6(*address)) {
+            continue;
+        }
+        // With an address and a route, the replica's connections would time out instead of falling back to IPv4 at once.
+        let path = names.namespace(*replica);
+        if namespace::exists(&path) {
+            let removed = namespace::open_or_create(&path).await?.links.remove_mapped().await;
+            if let Err(error) = removed {
+                tracing::warn!(%error, %replica, "failed to remove the IPv6 address of a replica");
+            }
+        }
+        sysctl::set_if_present(&format!("ipv6/conf/{}/disable_ipv6", names.replica_link(*replica)), "1")?;
+    }
+    Ok(())
 }
 
 /// Configures the host end of a replica's veth pair.

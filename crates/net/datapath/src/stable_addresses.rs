@@ -5,7 +5,7 @@
 
 use std::fmt::Write;
 use std::fs::File;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 
 use gantry_netplan::{ReplicaInterface, mapped_ipv6};
 use gantry_sys::path::proc_path;
@@ -22,18 +22,6 @@ const CONNTRACK_SETTINGS: [(&str, &str); 2] = [
     ("netfilter/nf_conntrack_tcp_timeout_time_wait", "10"),
     ("netfilter/nf_conntrack_tcp_be_liberal", "1"),
 ];
-
-/// Returns the IPv6 addresses of the interface, with the default source first.
-pub(crate) fn ipv6_addresses(interface: &ReplicaInterface) -> Vec<Ipv6Addr> {
-    let all = interface.stable_addresses.iter();
-    let mut addresses: Vec<Ipv6Addr> = all.clone().filter_map(|stable| stable.ipv6).collect();
-    let mapped = all.filter(|stable| stable.ipv6.is_none());
-    addresses.extend(mapped.map(|stable| mapped_ipv6(stable.address)));
-    if addresses.is_empty() {
-        addresses.push(mapped_ipv6(interface.address));
-    }
-    addresses
-}
 
 /// Loads the rules into a namespace whose link to the node is `link`. Does nothing if the replica has no stable address.
 pub(crate) async fn translate(namespace: &File, link: &str, interface: &ReplicaInterface) -> Result<(), NetworkError> {
@@ -62,7 +50,7 @@ fn render(link: &str, interface: &ReplicaInterface) -> Option<String> {
     });
     let mut text = render_table(link, routed.into(), first.address.into(), by_subnet.collect());
     if interface.ipv6 {
-        let stable = *ipv6_addresses(interface).first()?;
+        let stable = *interface.ipv6_addresses().first()?;
         text += &render_table(link, mapped_ipv6(routed).into(), stable.into(), Vec::new());
     }
     Some(text)

@@ -1,7 +1,7 @@
 //! The desired network state of a node: gateway address, routes, packet rules and DNS names.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use gantry_model::floating_pool::FloatingAddress;
@@ -88,6 +88,19 @@ pub struct ReplicaInterface {
 }
 
 impl ReplicaInterface {
+    /// Returns the IPv6 addresses that it has if it is dual-stack: at least one, with the default source first.
+    #[must_use]
+    pub fn ipv6_addresses(&self) -> Vec<Ipv6Addr> {
+        let all = self.stable_addresses.iter();
+        let mut addresses: Vec<Ipv6Addr> = all.clone().filter_map(|stable| stable.ipv6).collect();
+        let mapped = all.filter(|stable| stable.ipv6.is_none());
+        addresses.extend(mapped.map(|stable| crate::mapped_ipv6(stable.address)));
+        if addresses.is_empty() {
+            addresses.push(crate::mapped_ipv6(self.address));
+        }
+        addresses
+    }
+
     /// Creates an interface that has only this IPv4 address.
     #[must_use]
     pub const fn plain(address: Ipv4Addr) -> Self {

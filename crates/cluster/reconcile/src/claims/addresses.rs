@@ -516,7 +516,7 @@ impl<'a> AddressAllocator<'a> {
 
     /// Returns the first free VIP from an offset derived from the service's name. Concurrently admitted services thus
     /// rarely collide, and a client's stale DNS response rarely leads to another service.
-    pub(super) fn allocate_vip(&mut self, object: &str) -> Result<Ipv4Addr, ApiError> {
+    pub(crate) fn allocate_vip(&mut self, object: &str) -> Result<Ipv4Addr, ApiError> {
         if self.pools.is_empty() {
             return Err(ApiError::internal("cluster", "configuration not found"));
         }

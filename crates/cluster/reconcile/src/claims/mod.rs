@@ -7,7 +7,6 @@ mod ingress;
 mod port_numbers;
 mod reserved;
 mod routes;
-pub(crate) mod slot_addresses;
 mod withheld;
 
 use gantry_model::{ApiError, Cause, ErrorCode};

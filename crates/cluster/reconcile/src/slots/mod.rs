@@ -3,6 +3,7 @@
 //! `placement_status` classifies the replicas, and `slot` acts on that with the help of the other modules. `drain` and `reap` finish
 //! with the replicas that have left their slots.
 
+pub(crate) mod addresses;
 pub(crate) mod backoff;
 pub(crate) mod closed_node;
 pub(crate) mod drain;

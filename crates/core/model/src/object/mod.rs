@@ -24,6 +24,7 @@ mod replica_metadata;
 mod replica_status;
 mod rollout;
 mod service;
+mod service_addresses;
 mod signature;
 mod status;
 mod stop_reason;

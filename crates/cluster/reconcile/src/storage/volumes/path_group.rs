@@ -1,6 +1,6 @@
 //! Keeps the services of a project on one node if one of them writes to a host path that another mounts.
 //!
-//! A host path differs from a named volume in that nothing says that it exists only once: it may be a network file system, or be meant to
+//! A host path differs from a named volume in that it need not exist only once: it may be a network file system, or be meant to
 //! differ between nodes. So the rule yields where that of a volume rejects a service, and `host_paths` warns instead.
 //!
 //! **Invariant:** it never makes a running replica move, and never overrides a slot's own data or constraints.

@@ -3,21 +3,21 @@
 //! **Invariant:** an address is released only when its slot is scaled in and no replica of the slot may run. The search for a free address
 //! starts at a hash of the slot's name, so a slot that returns, even in a service that was deleted, usually gets the same one.
 
-use gantry_model::event::EventKind;
 use gantry_model::object::{Service, Slot};
-use gantry_model::stable_address::{SLOT_ADDRESSES_MAX, SlotAddress, StableAddress};
+use gantry_model::stable_address::{SLOT_ADDRESSES_MAX, SlotAddress};
 use gantry_model::version::ClusterVersion;
 use gantry_state::{Claim, Precondition};
 
-use super::AddressAllocator;
 use crate::builder::PlanBuilder;
+use crate::claims::AddressAllocator;
 
 /// Brings the addresses of the service's slots up to date. Returns whether they change; the next plan then creates the replicas.
 pub(crate) fn update(builder: &mut PlanBuilder<'_>) -> bool {
     let service = builder.service;
     let stored = &service.metadata.slot_addresses;
     let has_slot_addresses = service.spec.has_slot_addresses();
-    if (stored.is_empty() && !has_slot_addresses) || !is_supported(builder) {
+    if (stored.is_empty() && !has_slot_addresses) || builder.view.state.cluster_version() < Some(ClusterVersion::TRIALS)
+    {
         return false;
     }
     let is_needed = |entry: &&SlotAddress| {
@@ -55,32 +55,6 @@ fn allocate_missing(builder: &mut PlanBuilder<'_>) -> Vec<SlotAddress> {
         allocated.push(SlotAddress { slot, address });
     }
     allocated
-}
-
-/// Returns the stable addresses of a replica that is about to be created. A slot that should have one and has none is reported.
-pub(crate) fn for_replica(builder: &mut PlanBuilder<'_>, slot: Slot, revision: u32) -> Vec<StableAddress> {
-    if !is_supported(builder) {
-        return Vec::new();
-    }
-    let service = builder.service;
-    let position = service
-        .spec
-        .position_of(slot)
-        .and_then(|position| usize::try_from(position).ok());
-    if service.spec.has_slot_addresses()
-        && service.slot_address(slot).is_none()
-        && position.is_some_and(|position| position < SLOT_ADDRESSES_MAX)
-    {
-        let message = format!(
-            "slot {slot} has no stable address, because the service pools are full; add one with `gantry cluster update --add-service-pool CIDR`"
-        );
-        builder.record(EventKind::Warning, message);
-    }
-    service.stable_addresses(slot, builder.spec_of(revision))
-}
-
-fn is_supported(builder: &PlanBuilder<'_>) -> bool {
-    builder.view.state.cluster_version() >= Some(ClusterVersion::TRIALS)
 }
 
 fn slot_object(service: &Service, slot: Slot) -> String {

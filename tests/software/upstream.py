@@ -16,10 +16,13 @@ COMMITS = {
 }
 DEBIAN_PACKAGES = "busybox,iptables,postgresql,prometheus-node-exporter,python3,python3-psycopg2,python3-pycurl,tini"
 WEB_PACKAGES = "apache2,dokuwiki,gunicorn,nodejs,php-fpm,python3-django"
+CLUSTERED_PACKAGES = ("busybox,curl,etcd-client,etcd-server,galera-4,iproute2,mariadb-server,nats-server,nginx-light,postgresql,"
+                      "prometheus-alertmanager,python3,python3-dnspython,python3-kazoo,python3-pika,rabbitmq-server,redis-server,"
+                      "serf,zookeeper")
 IMAGE_PYTHON_PACKAGES = ["patroni[kubernetes]==4.1.6", "jupyterhub==5.5.0", "jupyterhub-kubespawner==7.1.0", "jupyterhub-idle-culler==1.4.0",
                          "jupyter-server==2.17.0", "configurable-http-proxy==0.4.0"]
-# Large, and not needed.
-EXCLUDED = ["/usr/lib/*/libLLVM*", "/usr/lib/*/libz3*", *(f"/usr/share/{name}/*" for name in ("doc", "i18n", "locale", "man"))]
+# Large, and not needed. The installation of Java needs the directories of the manual.
+EXCLUDED = ["/usr/lib/*/libLLVM*", "/usr/lib/*/libz3*", "/usr/lib/*/dri/*", *(f"/usr/share/{name}/*" for name in ("doc", "i18n", "locale", "man/*"))]
 
 
 def cached(name, create):
@@ -117,3 +120,13 @@ def root_file_system():
 def web_applications():
     """Returns an archive with the applications that run behind the ingress."""
     return debian_archive("web", WEB_PACKAGES, lambda root: install_node_package(root / "opt/node", "node-red@4.0.9"))
+
+
+def clustered_programs():
+    """Returns an archive with the programs of the Compose projects, and without the data that their packages create."""
+
+    def customize(root):
+        install_python_packages(root / "usr/lib/python3/dist-packages", ["nats-py==2.17.0"])
+        run(["chroot", root, "sh", "-ec", "find /var/lib/mysql /var/lib/postgresql /var/lib/rabbitmq /var/lib/zookeeper -mindepth 1 -delete"])
+
+    return debian_archive("clustered", CLUSTERED_PACKAGES, customize)

@@ -1,7 +1,7 @@
 //! `depends_on`: the order in which services start, update and are deleted.
 //!
 //! **Invariant:** the first replica of a service, and the first replica of each later revision, is placed only when the conditions hold
-//! for the current revisions of its dependencies.
+//! for the current revisions of its dependencies. `compose restart` does not wait for a dependency that only has to start.
 //! **Invariant:** a revision that has started is never blocked again, so a failing dependency delays no replacement.
 //! **Invariant:** a rollback waits only for jobs. What is not restarted also waits for the dependencies that are restored with it.
 
@@ -162,7 +162,18 @@ pub(crate) fn gate(state: &State, service: &Service) -> Option<Explanation> {
         is_update,
         is_resumed: false,
     };
-    explain_unmet(&check, |_, _| true)
+    // Compose restarts all containers at once. In turns, Sentinel would see its master without a replica, and reconfigure both.
+    let is_restart = is_update && is_compose_restart(state, service);
+    explain_unmet(&check, |_, dependency| {
+        !is_restart || dependency.restart || dependency.condition != DependencyCondition::Started
+    })
+}
+
+/// Whether `compose restart` has created the current revision.
+fn is_compose_restart(state: &State, service: &Service) -> bool {
+    let revision = state.revision_of(service.id, service.revision);
+    service.metadata.continuing_revision == Some(service.revision)
+        && revision.is_some_and(|revision| revision.cause == "restart")
 }
 
 /// Iterates over the replicas of the current revision that have had a node.

@@ -307,3 +307,33 @@ fn a_dependency_that_has_crashed_has_started() {
     world.rounds(8);
     assert_eq!(world.endpoints(web).len(), 1);
 }
+
+#[test]
+fn compose_restart_waits_only_for_health_and_for_dependencies_that_restart_it() {
+    for (condition, restart, is_restarted) in [
+        (DependencyCondition::Started, false, true),
+        (DependencyCondition::Started, true, false),
+        (DependencyCondition::Healthy, false, false),
+    ] {
+        let (mut world, _) = World::with_nodes(1);
+        let master = world.apply_spec("master", replicated(1));
+        let mut spec = after("master", condition, true);
+        spec.depends_on
+            .values_mut()
+            .for_each(|dependency| dependency.restart = restart);
+        let sentinel = world.apply_spec("sentinel", spec.clone());
+        world.rounds(15);
+        world.edit_service(master, |service| service.suspension = Some(Suspension::Stopped));
+        world.rounds(15);
+
+        spec.restart_generation += 1;
+        world.apply_spec("sentinel", spec);
+        let mut revision = world.state.revision_of(sentinel, 2).expect("it exists").clone();
+        revision.cause = "restart".to_string();
+        world.write(vec![gantry_state::Op::put(gantry_state::Object::Revision(revision))]);
+        world.edit_service(sentinel, |service| service.metadata.continuing_revision = Some(2));
+        world.rounds(15);
+        let has_restarted = world.endpoints(sentinel).iter().any(|replica| replica.revision == 2);
+        assert_eq!(has_restarted, is_restarted, "{condition:?}, {restart}");
+    }
+}

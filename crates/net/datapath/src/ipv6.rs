@@ -9,9 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use futures::TryStreamExt;
 use gantry_model::net::Ipv4Net;
-use gantry_netplan::{
-    AddressFamilies, Gateway, Plan, ReplicaInterface, TunnelEnd, mapped_ipv6, mapped_ipv6_net, unmapped_ipv4,
-};
+use gantry_netplan::{Gateway, Plan, ReplicaInterface, TunnelEnd, mapped_ipv6, mapped_ipv6_net, unmapped_ipv4};
 use nix::errno::Errno;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
@@ -28,7 +26,7 @@ use crate::{NetworkError, sysctl};
 pub(crate) const PROTOCOL: RouteProtocol = RouteProtocol::Other(106);
 
 /// The minimum IPv6 MTU (RFC 8200, 5).
-const MTU_MIN: u32 = 1280;
+pub(crate) const MTU_MIN: u32 = 1280;
 
 /// Enables IPv6 forwarding. Keeps accepting router advertisements, which forwarding would otherwise disable.
 pub(crate) fn enable_forwarding() -> Result<(), NetworkError> {

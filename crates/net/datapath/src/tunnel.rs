@@ -355,10 +355,11 @@ impl Tunnels {
             links.add(message, name).await?;
             sysctl::set_if_present(&format!("ipv6/conf/{name}/disable_ipv6"), "1")?;
         }
-        let link = links
-            .ensure_tunnel(name, desired.mtu_of(PeerTransport::Vxlan), plan.gateway.address)
-            .await?;
         let ipv6 = plan.has_ipv6();
+        // With a smaller MTU, the kernel would take IPv6 from the link. It fragments the outer packets instead.
+        let mtu_min = if ipv6 { ipv6::MTU_MIN } else { 0 };
+        let link_mtu = desired.mtu_of(PeerTransport::Vxlan).max(mtu_min);
+        let link = links.ensure_tunnel(name, link_mtu, plan.gateway.address).await?;
         if ipv6 {
             ipv6::enable(name)?;
             links.add_mapped_address(&link, plan.gateway.address).await?;

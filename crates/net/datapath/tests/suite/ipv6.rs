@@ -57,6 +57,21 @@ fn replicas_and_vips_are_reachable_from_every_node() {
 }
 
 #[test]
+fn a_small_underlay_mtu_leaves_the_tunnel_its_ipv6() {
+    let mut lab = Lab::start(2);
+    for node in &lab.nodes {
+        node.machine.ip("link set eth0 mtu 1280");
+    }
+    lab.enable_ipv6();
+    let first = lab.nodes[0].replica(11);
+    let two = lab.nodes[1].replica(21);
+    lab.publish(&web(&[&two]));
+    let to = at(two.address);
+    let answer = response(|| first.run(move || request_tcp(to))).expect("the other node's replica responds");
+    assert_eq!(answer.0, two.name);
+}
+
+#[test]
 fn published_ports_and_egress_work_over_ipv6() {
     let mut lab = Lab::start(2);
     lab.enable_ipv6();

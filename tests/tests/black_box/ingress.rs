@@ -449,10 +449,13 @@ impl Site {
             .ok();
     }
 
-    /// The addresses of a service's replicas.
+    /// The addresses that a service's replicas have on their interfaces.
     fn addresses(&self, service: &str) -> BTreeSet<String> {
         let replicas = self.cluster.replicas(service).expect("replicas can be listed");
-        let address = |replica: &serde_json::Value| Some(replica["address"].as_str()?.to_string());
+        let address = |replica: &serde_json::Value| {
+            let stable = replica["extra"]["stable_addresses"][0]["address"].as_str();
+            Some(stable.or(replica["address"].as_str())?.to_string())
+        };
         replicas.iter().filter_map(address).collect()
     }
 

@@ -496,7 +496,8 @@ fn until_connectivity(cluster: &Cluster, replicas: &Replicas, expected: &dyn Fn(
                 let addresses = servers.iter().filter_map(|server| server["address"].as_str());
                 for target in addresses.chain([*to]) {
                     // Traffic to a replica's own address never leaves it.
-                    let is_itself = client["address"].as_str() == Some(target);
+                    let has_virtual_ip = client["extra"]["stable_addresses"].is_array();
+                    let is_itself = client["address"].as_str() == Some(target) || (has_virtual_ip && target == *from);
                     let replies = is_itself || expected(from, to);
                     wanted.push(if replies { to.to_string() } else { String::new() });
                     targets.push(target.to_string());

@@ -316,15 +316,18 @@ fn compose_restart_waits_only_for_health_and_for_dependencies_that_restart_it() 
         (DependencyCondition::Healthy, false, false),
     ] {
         let (mut world, _) = World::with_nodes(1);
-        let master = world.apply_spec("master", replicated(1));
+        world.apply_spec("master", replicated(1));
         let mut spec = after("master", condition, true);
         spec.depends_on
             .values_mut()
             .for_each(|dependency| dependency.restart = restart);
         let sentinel = world.apply_spec("sentinel", spec.clone());
         world.rounds(15);
-        world.edit_service(master, |service| service.suspension = Some(Suspension::Stopped));
-        world.rounds(15);
+        // The next replica of the dependency never starts.
+        let mut too_large = replicated(1);
+        too_large.template.containers[0].resources.cpu_reservation = gantry_model::MilliCpu(1_000_000);
+        world.apply_spec("master", too_large);
+        world.rounds(3);
 
         spec.restart_generation += 1;
         world.apply_spec("sentinel", spec);

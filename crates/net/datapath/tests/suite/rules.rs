@@ -117,7 +117,7 @@ fn first_and_last_replica_of_a_network_need_no_nft() {
     let networks: [&[&str]; 3] = [&["blog_default"], &["blog_private"], &["blog_default", "blog_private"]];
     for (id, networks) in (1..).zip(networks) {
         let chains = check(node, &|node| drop(node.replica_on(id, "blog", networks)));
-        assert_eq!(chains as u64, 2 * id);
+        assert_eq!(chains as u64, 3 * id, "egress, ingress and source");
     }
     let publish_on_loopback = |node: &mut lab::Node| {
         let mut web = service(1, "web", &[]);

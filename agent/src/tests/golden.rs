@@ -23,7 +23,7 @@ fn record() -> Record {
     let mut item = replica(1);
     Arc::make_mut(&mut item.spec).template.first_mut().hooks.pre_stop = vec![Hook::Sleep(DurationMs(1))];
     let stable = json!([{ "address": "172.28.0.9", "subnet": "172.28.0.0/24", "ipv6": "fd00::9" }]);
-    item.stable_addresses = serde_json::from_value(stable).unwrap();
+    item.stable_addresses = serde_json::from_value(stable).expect("valid addresses");
     Record {
         machine: Machine::new(Policy::of(&item.spec, BTreeSet::from([80]))),
         images: BTreeMap::from([(0, ImageMetadata::default())]),

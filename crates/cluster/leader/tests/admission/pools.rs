@@ -4,8 +4,9 @@ use std::net::Ipv4Addr;
 
 use gantry_leader::admission::pools::PoolChanges;
 use gantry_model::net::Ipv4Net;
-use gantry_model::object::NodeFacts;
-use gantry_model::spec::{NetworkAttachment, ServiceSpec};
+use gantry_model::object::{NodeFacts, Slot};
+use gantry_model::spec::{Mode, NetworkAttachment, ServiceSpec, StartOrder, Stateful};
+use gantry_model::stable_address::SlotAddress;
 use gantry_model::{ApiError, ErrorCode, Timestamp};
 use gantry_state::{Object, Op, Transaction};
 
@@ -128,4 +129,45 @@ fn a_pool_is_added_only_if_free_and_removed_only_if_unused() {
     }
     change(&mut cluster, ["172.21.0.0/16", "172.22.0.0/16", ""]).expect("the ranges are free");
     change(&mut cluster, ["", "", "172.21.0.0/16 172.22.0.0/16"]).expect("the pools are unused");
+}
+
+fn stateful(replicas: u32) -> ServiceSpec {
+    ServiceSpec {
+        mode: Mode::Replicated { replicas },
+        stateful: Some(Stateful {
+            start: StartOrder::Ordered,
+            exclusive: false,
+        }),
+        networks: [(name("back"), NetworkAttachment::default())].into(),
+        ..spec()
+    }
+}
+
+#[test]
+fn the_addresses_of_slots_count_towards_the_share_of_a_namespace() {
+    let mut cluster = with_routes("");
+    change(&mut cluster, ["", "172.20.0.0/27", "10.96.0.0/12"]).expect("the pool is unused");
+    let admit = |replicas| {
+        let application = application(&[("db", stateful(replicas))]);
+        let mut decision = admission::apply(&cluster.state, &cluster.env, &application, false)?;
+        admission::policy::check_write(&cluster.state, &mut decision.transaction, false)
+    };
+    admit(7).expect("a virtual IP and seven slots are a quarter of the pool");
+    let refused = admit(8).expect_err("it exceeds the share");
+    assert!(refused.reason.contains("8 of the virtual IPs"), "{refused}");
+}
+
+#[test]
+fn a_static_address_cannot_be_that_of_a_slot_even_in_its_own_service() {
+    let mut cluster = with_routes("");
+    create(&mut cluster, "db", None).expect("an address is free");
+    let address = Ipv4Addr::new(10, 96, 200, 200);
+    let mut db = cluster.service("db").clone();
+    let slot = Slot::Index(1);
+    db.metadata.slot_addresses = vec![SlotAddress { slot, address }];
+    cluster.commit(&Transaction::new(Timestamp(1), vec![Op::put(db)]));
+    for service in ["db", "web"] {
+        let refused = create(&mut cluster, service, Some(address)).expect_err("the slot has it");
+        assert!(refused.reason.contains("already used by slot 1"), "{refused}");
+    }
 }

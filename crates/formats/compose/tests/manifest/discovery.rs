@@ -31,7 +31,7 @@ fn outline_has_all_services_although_a_variable_is_missing() {
     let text = "services: {web: {image: '${TAG:?}'}, tool: {profiles: [debug], env_file: missing.env}}";
     let files = files(&[("/shop/compose.yaml", text)]);
     let found = discover(&invocation("/shop", &[]), &files).unwrap();
-    let outline = outline(&found.sources, &found.options, &files).unwrap();
+    let outline = outline(&found.sources, &found.options, &files).expect("the files have an outline");
     let services: Vec<&str> = outline.services.iter().map(|name| name.as_str()).collect();
     assert_eq!((outline.project.as_str(), services), ("shop", vec!["tool", "web"]));
 }

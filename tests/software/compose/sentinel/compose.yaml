@@ -10,8 +10,8 @@ x-sentinel: &sentinel
   command: sh -c "cat /sentinel.conf > /tmp/sentinel.conf && exec redis-server /tmp/sentinel.conf --sentinel"
   configs: [sentinel.conf]
   depends_on: [master, replica]
-  # Docker Compose always does this. Gantry would start the new container beside the old one, and the others would count both.
-  deploy: { update_config: { order: stop-first } }
+  # Docker Compose never runs two containers of one slot. Gantry would in an update or a drain, and the others would count both.
+  x-gantry: { stateful: { exclusive: true } }
   healthcheck: { test: [CMD, redis-cli, -p, "26379", ping], interval: 3s, timeout: 10s, retries: 30 }
 
 services:

@@ -9,6 +9,7 @@
 //! | 13 s | Hooks and stop signals. The replicas that the leader has not stopped stay assigned, and start again after the boot. |
 //! | 14 s | The node reports `shut_down`, and is down at once. The ingress exits, and what is left in the node's cgroup is killed. |
 //!
+//! The members of replicated databases first get up to [`HANDOVER_TIMEOUT`] to hand over, and the table counts from the end of that.
 //! A node whose volumes have standby copies gets up to [`LAST_COPY_TIMEOUT`] more before the last step, for a last update of each.
 //!
 //! **Invariant:** no step waits for another machine beyond its time, and the boot needs no record of how far the shutdown has got.
@@ -17,8 +18,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use gantry_cgroup::{Group, Layout};
+use gantry_lifecycle::{Event, MemberEvent};
+use gantry_model::assignment::ReplicaAssignment;
+use gantry_model::member::{HandoverStep, MemberRole};
 use gantry_model::object::NodeCondition;
-use gantry_model::{DurationMs, Timestamp};
+use gantry_model::phase::Observed;
+use gantry_model::{DurationMs, ReplicaId, Timestamp};
 use gantry_rpc::systemd;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -30,6 +35,9 @@ use crate::node::context::Shared;
 use crate::node::shutdown::Step;
 use crate::offline;
 use crate::volume_moves::Moves;
+
+/// How long the node waits for the turns and handovers of its members. It cannot refuse a shutdown.
+const HANDOVER_TIMEOUT: DurationMs = DurationMs::secs(30);
 
 /// How long the node waits for the leader to confirm its withdrawal. It covers a change of the leader.
 const WITHDRAWAL_TIMEOUT: DurationMs = DurationMs(2_500);
@@ -82,10 +90,15 @@ pub(crate) async fn stop_on_request(
         () = requests.signal.cancelled() => false,
         () = requests.upgrade.cancelled() => true,
     };
-    let began_at = shared.clock.now();
+    let mut began_at = shared.clock.now();
     if is_upgrade || !is_machine_stopping().await {
         moves.announce_agent_stop().await;
         return None;
+    }
+    let members = members_with_peers(shared);
+    if !members.is_empty() {
+        scope.run_until_cancelled(hand_over(shared, &members)).await;
+        began_at = shared.clock.now();
     }
     let grace = longest_grace_period(shared, engine);
     let exit_by = began_at.after(SIGNAL_DELAY_MAX + grace);
@@ -119,6 +132,56 @@ async fn is_machine_stopping() -> bool {
         tracing::warn!(%error, "failed to run `systemctl is-system-running`; containers keep running");
         false
     })
+}
+
+/// Returns the node's members of replicated databases that have a running member on another node. Without a leader, no route could
+/// follow a new primary, so there are none.
+fn members_with_peers(shared: &Shared) -> Vec<ReplicaId> {
+    let view = shared.cluster_view.load();
+    let has_peer = |member: &&ReplicaAssignment| {
+        view.services.get(&member.service).is_some_and(|frontend| {
+            let endpoints = frontend.endpoints.iter().map(|endpoint| endpoint.replica);
+            let mut running = endpoints.chain(frontend.hosts.iter().map(|host| host.replica));
+            running.any(|replica| !view.replicas.contains_key(&replica))
+        })
+    };
+    view.running()
+        .filter(|replica| replica.spec.template.replication.is_some() && shared.has_session.load(Ordering::Relaxed))
+        .filter(has_peer)
+        .map(|member| member.id)
+        .collect()
+}
+
+/// Asks the leader for the handovers of the members, and waits until they are done.
+async fn hand_over(shared: &Shared, members: &[ReplicaId]) {
+    tracing::info!("the machine is shutting down; waiting for its members to hand over");
+    systemd::extend_stop_timeout("handing over", (HANDOVER_TIMEOUT + STOP_TIMEOUT_MARGIN).to_std()).await;
+    for member in members {
+        // Each worker has a receiver, so a failure means that there is no member to wait for.
+        let _ = shared.requests.send((*member, Event::Membership(MemberEvent::Leave)));
+    }
+    let all_may_stop = async {
+        while !members
+            .iter()
+            .all(|member| shared.outbox.status(*member).is_none_or(|status| may_stop(&status)))
+        {
+            sleep(REPORT_POLL_INTERVAL).await;
+        }
+    };
+    if timeout(HANDOVER_TIMEOUT.to_std(), all_may_stop).await.is_err() {
+        tracing::warn!("not all members have handed over in time; stopping them anyway");
+    }
+}
+
+/// Whether a member has handed over, or nothing relies on it.
+fn may_stop(observed: &Observed) -> bool {
+    let Some(member) = observed.member().filter(|_| observed.pid.is_some()) else {
+        return true;
+    };
+    match &member.handover {
+        Some(handover) => handover.step == HandoverStep::Done,
+        None => !observed.ready && member.role != Some(MemberRole::Primary),
+    }
 }
 
 /// Returns the longest time that a replica or a standalone container may take to stop.

@@ -70,6 +70,11 @@ impl StatusOutbox {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the latest status of a replica.
+    pub fn status(&self, replica: ReplicaId) -> Option<Observed> {
+        self.lock().observed.get(&replica).cloned()
+    }
+
     /// Records a newer status.
     pub fn report(&self, replica: ReplicaId, observed: Observed) {
         self.report_by(replica, observed, None);

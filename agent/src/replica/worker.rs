@@ -10,6 +10,7 @@ mod disk;
 mod fetch_progress;
 mod images;
 mod in_place;
+mod membership;
 mod memory;
 mod node_shutdown;
 mod reports;
@@ -168,7 +169,7 @@ impl Worker {
         }
         let machine = Machine::new(Policy::of(&item.spec, traffic::ports(&item)));
         let desired = item.desired;
-        let settings = settings(&item);
+        let settings = in_place::settings(&item);
         let is_initializer = item.pod.as_ref().is_some_and(|pod| pod.is_initializer);
         let record = Record {
             item,
@@ -366,7 +367,7 @@ impl Worker {
         if let Some(grace) = item.stop_timeout {
             self.step(Event::StopTimeout(grace));
         }
-        settings(item).into_iter().for_each(|event| self.step(event));
+        in_place::settings(item).into_iter().for_each(|event| self.step(event));
         self.follow_template_changes(item);
         self.watch_projections();
         self.step(Event::Desired(item.desired));
@@ -522,6 +523,7 @@ impl Worker {
             Action::Container(index, ContainerAction::Process(attempt, operation)) => {
                 self.operate(index, attempt, operation);
             }
+            Action::Membership(index, command) => self.run_member_command(index, command),
             Action::WatchPorts(attempt, phase) => self.watch_ports(attempt, phase),
             Action::AwaitPort(wait) => drop(self.spawn(traffic::await_port(self.shared.clone(), self.id(), wait))),
             Action::Drain(until) => self.begin_drain(until),
@@ -768,15 +770,6 @@ impl Worker {
         let finished = async { while self.starts.join_next().await.is_some() {} };
         let _ = tokio::time::timeout(STARTS_GRACE.to_std(), finished).await;
     }
-}
-
-/// Returns the events for the settings that can change while a replica runs.
-fn settings(item: &ReplicaAssignment) -> [Event; 2] {
-    let own = item.pod.as_ref().and_then(|pod| pod.deadline);
-    [
-        Event::Deadline(own.or(item.spec.job.replica_deadline)),
-        Event::ClosedGates(item.closed_gates()),
-    ]
 }
 
 async fn continue_drain(shared: Arc<Shared>, mut drain: Box<Drain>) -> Outcome {

@@ -49,6 +49,7 @@ fn set() -> Vec<Assignment> {
             "trial_split": split,
             "stable_replicas": [{ "address": "10.128.0.2", "slot_address": "10.96.0.2", "is_held": true }],
             "only_slot_address": "10.96.0.2",
+            "roles": { "standbys": [gantry_model::ReplicaId(2)] },
         },
         {
             "item": "data", "id": 3, "kind": "config", "namespace": "shop", "name": "site", "version": 1,

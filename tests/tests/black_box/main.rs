@@ -56,6 +56,7 @@ mod probes;
 mod pulls;
 mod registry;
 mod replicas;
+mod roles;
 mod rollouts;
 mod room;
 mod scaling;

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use gantry_lifecycle::{Action, Attempt, ContainerEvent, Event, Member, Role, Size, Stage};
+use gantry_lifecycle::{Action, Attempt, ContainerEvent, Event, Member, MemberEvent, Role, Size, Stage};
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::spec::{Container, Resources};
 use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu, ReplicaId};
@@ -269,4 +269,15 @@ async fn update(
     }
     let updated = runtime.update_resources(id, granted.clone()).await;
     updated.map(|()| Box::new(granted)).map_err(ResizeError::Update)
+}
+
+/// Returns the events for the settings that can change while a replica runs.
+pub(super) fn settings(item: &ReplicaAssignment) -> [Event; 3] {
+    let tasks = item.pod.as_ref().and_then(|pod| pod.member_tasks.as_deref());
+    let own = item.pod.as_ref().and_then(|pod| pod.deadline);
+    [
+        Event::Deadline(own.or(item.spec.job.replica_deadline)),
+        Event::ClosedGates(item.closed_gates()),
+        Event::Membership(MemberEvent::Tasks(tasks.cloned().unwrap_or_default())),
+    ]
 }

@@ -30,6 +30,7 @@ pub(super) fn service(name: &str, vip: Ipv4Addr) -> Assignment {
         floating: None,
         trial_split: None,
         only_slot_address: None,
+        roles: None,
         stable_replicas: Vec::new(),
         demand: None,
         hosts: Vec::new(),

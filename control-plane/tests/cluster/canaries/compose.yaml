@@ -4,7 +4,7 @@
 # The paths that viewers may read, by their end. `*` is the index of a list, or any key.
 x-visible:
   names:
-    [container_name, user, group_add.*, aliases.*, ports.*.name, interface, grpc.service, security_opt.*, device_ids.*,
+    [container_name, user, group_add.*, aliases.*, ports.*.name, interface, grpc.service, disruption.group, security_opt.*, device_ids.*,
      discrete_resource_spec.kind, networks.*.name, volumes.*.name, driver_opts.type, sysctls.*]
   labels and taints of nodes:
     [constraints.*, preferences.*.spread, affinities.*.constraint, spread.*.by, within, tolerations.*.key, tolerations.*.value]
@@ -39,7 +39,7 @@ x-omitted:
     allow attachable autoscale backend_timeout backoff_limit balance batch bind body_max burst canary cgroup completions
     concurrency condition config count cpu cpu_period cpu_quota cpu_rt_period cpu_rt_runtime cpu_shares cpus cpuset
     create_host_path credentials daily deadline delay deny device_read_bps device_read_iops device_write_bps
-    device_write_iops disable disruption drain_timeout effect enable_ipv4 enable_ipv6 endpoint_mode every exclusive
+    device_write_iops disable drain_timeout effect enable_ipv4 enable_ipv6 endpoint_mode every exclusive
     exempt external failed failure_action failure_threshold gang_min gid gpus hard history hold host_ip hourly indexed
     initial_delay internal interval ipam ipv4_address ipv6_address isolation job keep last limits max max-file max-size
     max_age max_attempts max_failure_ratio max_replicas_per_node max_skew max_unavailable mem_limit mem_reservation
@@ -48,7 +48,7 @@ x-omitted:
     propagation protocol published pull_policy pull_refresh_after rate rate_limit read_only rebalance recursive replicas
     raw_path request_id
     request_timeout requests requests_per_second required reserve restart restart_policy retries rollback_config rule
-    runtime scale shm_size size sleep soft standby start start_interval start_period starting_deadline stateful
+    runtime scale shm_size size sleep soft standby start start_interval start_period starting_deadline
     stdin_open stop_grace_period stop_signal storage_opt strategy strip subnet succeeded success_threshold suspend tcp
     timeout trial ttl tty uid ulimits update_config use_api_socket userns_mode uts verify weekly window yearly
     max_concurrency max_error_rate max_latency queue scale_down_after sleep_after follow versions rollback host_access
@@ -165,6 +165,12 @@ services:
     labels: [traefik.http.middlewares.lent.headers.customrequestheaders.x-lent=value]
     x-gantry:
       ingress: {host: matched.test, port: 80, headers: {x-key: "=${SHARED}"}}
+
+  members:
+    image: app:v1
+    x-gantry:
+      disruption: {group: quorum}
+      stateful: {role: {exec: [role, value]}, can_stop: [check, value], switchover: [switch, value], member_lost: [tell, value]}
 
   # No node fits it.
   pending:

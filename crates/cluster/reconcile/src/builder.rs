@@ -19,7 +19,9 @@ use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::spec::ServiceSpec;
 use gantry_model::volume_move::VolumeMove;
 use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId, Timestamp};
-use gantry_scheduler::{BudgetStatus, Disruption, Disruptions, Request, Stop, Tenant, eligible};
+use gantry_scheduler::{
+    BudgetStatus, Disruption, Disruptions, Request, Stop, StopRefusal, Tenant, TurnRefusal, eligible,
+};
 use gantry_state::{Key, NewEvent, Object, Op, Precondition};
 
 use crate::name_allocator::NameAllocator;
@@ -80,6 +82,10 @@ pub(crate) struct PlanBuilder<'a> {
     retired: BTreeSet<ReplicaId>,
     /// The slots whose replicas keep serving until the nodes of their successors have the images.
     pub(crate) unprepared: BTreeSet<Slot>,
+    /// The members that a planned change would stop now if they had handed over.
+    pub(crate) leaving: Vec<ReplicaId>,
+    /// Those that it would stop if all other members served.
+    pub(crate) awaiting_turn: Vec<ReplicaId>,
     /// By revision, what further replicas of this plan do about the init containers that run once.
     initializations: BTreeMap<u32, Initialization>,
     /// See [`runnable_revisions`].
@@ -131,6 +137,8 @@ impl<'a> PlanBuilder<'a> {
             allowance: None,
             retired: BTreeSet::new(),
             unprepared: BTreeSet::new(),
+            leaving: Vec::new(),
+            awaiting_turn: Vec::new(),
             initializations: BTreeMap::new(),
             runnable: runnable_revisions(service, by_slot.all().iter().copied()),
             holding_moves: view
@@ -397,11 +405,37 @@ impl<'a> PlanBuilder<'a> {
                 self.retire(replica, stop, reason.clone(), Disposition::Stop);
                 true
             }
-            Err(_) => {
+            Err(StopRefusal::Turn(refusal)) => {
+                self.await_turn(replica, &refusal);
+                false
+            }
+            Err(StopRefusal::Budget(_)) => {
                 if !self.service.spec.placement.shared_budgets.is_empty() {
                     self.requeue_at(self.view.now.after(BUDGET_RECHECK_INTERVAL));
                 }
                 false
+            }
+        }
+    }
+
+    /// Announces that a planned change wants to stop a replica. Fails while that has to wait for its turn or its handover.
+    pub(crate) fn request_turn(&mut self, replica: &Replica) -> Result<(), TurnRefusal> {
+        let result = self.disruptions.check_turn(self.view.state, self.service, replica);
+        match &result {
+            Err(refusal) => self.await_turn(replica, refusal),
+            // Its handover must stay in force until the stop.
+            Ok(()) => self.leaving.extend(replica.handover().map(|_| replica.id)),
+        }
+        result
+    }
+
+    fn await_turn(&mut self, replica: &Replica, refusal: &TurnRefusal) {
+        match refusal {
+            TurnRefusal::Handover(_) => self.leaving.push(replica.id),
+            TurnRefusal::OtherMember(_) => {
+                self.awaiting_turn.push(replica.id);
+                // The replicas of the group's other services do not queue this one.
+                self.requeue_at(self.view.now.after(BUDGET_RECHECK_INTERVAL));
             }
         }
     }

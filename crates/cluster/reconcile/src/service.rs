@@ -12,7 +12,7 @@ use crate::requirements::by_slot::ReplicasBySlot;
 use crate::requirements::desired::wanted;
 use crate::rollouts::exposure;
 use crate::scheduling_gates;
-use crate::slots::{addresses, drain, eviction, fence, placement_status, preparation, reap, stage};
+use crate::slots::{addresses, drain, eviction, fence, members, placement_status, preparation, reap, stage};
 use crate::workloads::{cron, delete, job, orphans, renumber, replica_adoption, replicated, suspend};
 
 /// Interval at which a service that takes part in an adoption is checked again.
@@ -90,6 +90,7 @@ pub fn reconcile_in_pass(
     }
     stage::enable_traffic(&mut builder);
     replicated::scale_in(&mut builder, &wanted);
+    members::assign_tasks(&mut builder);
     drain::finish_drained(&mut builder, &wanted);
     reap::reap(&mut builder, &wanted);
     exposure::remove_unused_networks(&mut builder);

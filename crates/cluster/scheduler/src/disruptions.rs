@@ -17,6 +17,7 @@
 
 mod count;
 mod pod_budget;
+mod turns;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -30,6 +31,7 @@ use gantry_state::{Op, State};
 pub use self::count::{BudgetStatus, is_available, serves};
 use self::count::{OwnCount, Purpose, ReplicaKey, SharedCount};
 pub use self::pod_budget::{PodBudget, PodRefusal};
+pub use self::turns::TurnRefusal;
 
 /// Why a replica would be taken out of service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,6 +93,17 @@ impl fmt::Display for BudgetRefusal {
     }
 }
 
+/// Why a voluntary stop has to wait. Its text follows the name of the replica or service.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StopRefusal {
+    /// A budget is exhausted.
+    #[error("{0}")]
+    Budget(BudgetRefusal),
+    /// The members of a service take turns.
+    #[error("{0}")]
+    Turn(TurnRefusal),
+}
+
 /// The disruption budgets of one state, and the stops that have been decided since. Pass that same state to every method.
 #[derive(Debug, Clone, Default)]
 pub struct Disruptions {
@@ -101,11 +114,18 @@ pub struct Disruptions {
     stopped: BTreeSet<ReplicaKey>,
 }
 
-/// Whether any budget limits the disruptions of the service. A job has no budget of its own.
+/// Whether any budget limits the disruptions of the service, or its members take turns. A job has no budget of its own.
 #[must_use]
 pub fn has_budget(service: &Service) -> bool {
     let placement = &service.spec.placement;
-    !placement.shared_budgets.is_empty() || (placement.max_unavailable.is_some() && !service.spec.mode.is_job())
+    service.spec.takes_turns()
+        || !placement.shared_budgets.is_empty()
+        || (placement.max_unavailable.is_some() && !service.spec.mode.is_job())
+}
+
+/// Whether the stop of a replica can be refused. A member stays one while an update removes its commands.
+fn is_limited(service: &Service, replica: &Replica) -> bool {
+    has_budget(service) || replica.is_member()
 }
 
 impl Disruptions {
@@ -118,7 +138,7 @@ impl Disruptions {
         state: &State,
         replica: &Replica,
         disruption: Disruption,
-    ) -> Result<Stop, BudgetRefusal> {
+    ) -> Result<Stop, StopRefusal> {
         self.check(state, replica, disruption)?;
         self.note_stopped(state, replica);
         Ok(Stop { replica: replica.id })
@@ -128,13 +148,39 @@ impl Disruptions {
     ///
     /// # Errors
     /// Returns the first budget that forbids the stop.
-    pub fn check(&mut self, state: &State, replica: &Replica, disruption: Disruption) -> Result<(), BudgetRefusal> {
-        let Some(service) = state.service(replica.service).filter(|service| has_budget(service)) else {
+    pub fn check(&mut self, state: &State, replica: &Replica, disruption: Disruption) -> Result<(), StopRefusal> {
+        let Some(service) = state
+            .service(replica.service)
+            .filter(|service| is_limited(service, replica))
+        else {
             return Ok(());
         };
         if self.stopped.contains(&ReplicaKey::of(replica)) {
             return Ok(());
         }
+        self.check_budgets(state, service, replica, disruption)
+            .map_err(StopRefusal::Budget)?;
+        self.check_turn(state, service, replica).map_err(StopRefusal::Turn)
+    }
+
+    /// Checks only whether it is a replica's turn to stop. That also holds for a scale-in, which no budget limits.
+    ///
+    /// # Errors
+    /// Returns what the replica waits for.
+    pub fn check_turn(&self, state: &State, service: &Service, replica: &Replica) -> Result<(), TurnRefusal> {
+        if !service.spec.takes_turns() && !replica.is_member() {
+            return Ok(());
+        }
+        turns::check(state, service, replica, &self.stopped)
+    }
+
+    fn check_budgets(
+        &mut self,
+        state: &State,
+        service: &Service,
+        replica: &Replica,
+        disruption: Disruption,
+    ) -> Result<(), BudgetRefusal> {
         let shared_budgets = &service.spec.placement.shared_budgets;
         if disruption != Disruption::Eviction || shared_budgets.is_empty() {
             return self.check_own(state, service, replica, disruption);
@@ -161,7 +207,8 @@ impl Disruptions {
 
     /// Counts a stop that was decided elsewhere: a forced one, or one that a copy of this view has granted.
     pub fn note_stopped(&mut self, state: &State, replica: &Replica) {
-        if state.service(replica.service).is_some_and(has_budget) && self.stopped.insert(ReplicaKey::of(replica)) {
+        let service = state.service(replica.service);
+        if service.is_some_and(|service| is_limited(service, replica)) && self.stopped.insert(ReplicaKey::of(replica)) {
             self.recount_slot(replica);
         }
     }

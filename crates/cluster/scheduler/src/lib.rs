@@ -57,7 +57,8 @@ pub use constraint::{Ineligible, eligible, may_stay, meets_constraints, satisfie
 pub use context::score::{FAILURE_WINDOW, FAILURES_MAX};
 pub use devices::has_devices_for;
 pub use disruptions::{
-    BudgetRefusal, BudgetStatus, Disruption, Disruptions, PodBudget, PodRefusal, Stop, has_budget, is_available, serves,
+    BudgetRefusal, BudgetStatus, Disruption, Disruptions, PodBudget, PodRefusal, Stop, StopRefusal, TurnRefusal,
+    has_budget, is_available, serves,
 };
 pub use explain::{NodeVerdict, explain_removed_directory};
 pub use gang::{GangRoom, RoomMeans};

@@ -298,6 +298,9 @@ impl State {
             Op::Prepare { replica, preparation } => self.edit_replica(*replica, at, changes, |edited| {
                 std::mem::replace(&mut edited.extra.preparation, preparation.clone()) != *preparation
             }),
+            Op::SetMemberTasks { replica, tasks } => self.edit_replica(*replica, at, changes, |edited| {
+                std::mem::replace(&mut edited.extra.member_tasks, tasks.clone()) != *tasks
+            }),
             Op::Observe { replica, observed } => {
                 self.edit_replica(*replica, at, changes, |edited| edited.observed.merge(observed));
             }

@@ -164,6 +164,13 @@ pub enum Op {
         /// The preparation; `None` once it is no longer needed.
         preparation: Option<Box<Preparation>>,
     },
+    /// Sets what the leader asks of a member. Since cluster version 16.
+    SetMemberTasks {
+        /// The replica.
+        replica: ReplicaId,
+        /// The tasks; `None` if there are none.
+        tasks: Option<Box<gantry_model::member::MemberTasks>>,
+    },
     /// Records an agent's status report, if it is newer.
     Observe {
         /// The replica.
@@ -233,6 +240,7 @@ impl Op {
             | Self::Relocate { replica, .. }
             | Self::ClearRelocation { replica }
             | Self::Prepare { replica, .. }
+            | Self::SetMemberTasks { replica, .. }
             | Self::Observe { replica, .. }
             | Self::Explain { replica, .. } => Some(*replica),
             Self::Put(_)

@@ -96,6 +96,7 @@ pub enum EventKind {
     RunDeleted,
     JobCompleted,
     JobFailed,
+    Switchover,
     CertificateGiven,
     CertificateRefused,
     // A node.

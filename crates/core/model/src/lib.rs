@@ -35,6 +35,7 @@ mod keyword;
 pub mod limits;
 mod mac_address;
 mod maybe_time;
+pub mod member;
 mod names;
 pub mod net;
 pub mod notification;

@@ -21,6 +21,7 @@ use std::num::NonZeroU32;
 use serde::{Deserialize, Serialize};
 
 use crate::boxed_or_default::static_default;
+use crate::member::MemberStatus;
 use crate::spec::{ReplicaTemplate, Resources};
 use crate::{BoxedOrDefault, MaybeTime, Name, Text, Timestamp};
 
@@ -279,6 +280,12 @@ pub struct Observed {
 }
 
 impl Observed {
+    /// Returns what the agent reports of a member.
+    #[must_use]
+    pub fn member(&self) -> Option<&MemberStatus> {
+        self.containers.iter().find_map(|container| container.member.as_deref())
+    }
+
     /// Returns whether `report` is newer and may follow this status. A stale report stays stale, because the phase only
     /// increases, and so does the sequence within a phase.
     #[must_use]
@@ -486,6 +493,9 @@ pub struct ObservedContainer {
     /// Why its granted size is not in effect yet.
     #[serde(default, skip_serializing_if = "Text::is_empty")]
     pub resize_error: Text,
+    /// Set for the first container of a [member](crate::member). Since cluster version 16.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub member: Option<Box<MemberStatus>>,
 }
 
 static_default!(Vec<ObservedContainer>);
@@ -539,6 +549,7 @@ impl ObservedContainer {
             is_ephemeral: false,
             resources: None,
             resize_error: Text::default(),
+            member: None,
         }
     }
 

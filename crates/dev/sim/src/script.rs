@@ -8,6 +8,7 @@ mod gangs;
 mod moves;
 mod pools;
 mod reservations;
+mod roles;
 mod stalls;
 mod steps;
 mod storage;

@@ -28,8 +28,10 @@ pub const BURST: &str = "burst";
 pub const STORE: &str = "store";
 /// The service with a local volume of the same name, which may have a standby copy.
 pub const LEDGER: &str = "ledger";
+/// The database whose members have roles.
+pub const QUORUM: &str = "quorum";
 /// The services that are never repaired, so that the cluster must come to rest with their policies in force.
-pub const LASTING: &[&str] = &[WORKER, TRAIN, BURST, STORE, LEDGER];
+pub const LASTING: &[&str] = &[WORKER, TRAIN, BURST, STORE, LEDGER, QUORUM];
 /// The name of the machine pool.
 pub const POOL: &str = "workers";
 /// The size of its machines.

@@ -57,6 +57,15 @@ fn every_feature_acts_in_the_first_combined_seeds() {
 }
 
 #[test]
+fn members_hand_over_and_a_switchover_before_the_pause_is_detected() {
+    let scripts = || (0..6).map(|seed| Script::with_features(seed, &[Feature::Roles]));
+    let switchovers = scripts().filter(|script| run_clean(script).features.contains(&Feature::Roles));
+    assert!(switchovers.count() >= 2);
+    let mut scripts = (0..SEEDS_PER_BUG).map(|seed| Script::with_features(seed, &[Feature::Roles]));
+    assert!(scripts.any(|script| violated_invariant(&script, Some(InjectedBug::AckEarly)) == Some("roles")));
+}
+
+#[test]
 fn clients_wake_sleeping_services() {
     let mut scripts = (0..8).map(|seed| Script::with_features(seed, &[Feature::Sleep]));
     assert!(scripts.any(|script| run(&script, None, false).wake_ups > 0));

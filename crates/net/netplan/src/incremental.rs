@@ -486,6 +486,7 @@ mod tests {
             floating: None,
             trial_split: None,
             only_slot_address: None,
+            roles: None,
             stable_replicas: Vec::new(),
             demand: None,
             hosts: Vec::new(),

@@ -183,6 +183,7 @@ prop_compose! {
             floating: None,
             trial_split: None,
 only_slot_address: None,
+roles: None,
             stable_replicas: stable_replicas(ServiceId(id), endpoints.values()),
             demand: None,
             hosts: Vec::new(),

@@ -14,6 +14,7 @@
 mod checks;
 mod container;
 mod health;
+mod membership;
 mod policy;
 mod replica;
 mod restart;
@@ -24,6 +25,7 @@ pub use container::{
     Attempt, ContainerAction, ContainerEvent, ContainerMachine, EXIT_UNKNOWN, Ending, Failure, HookKind, KILL_AGAIN,
     Operation, PREPARE_ATTEMPTS_MAX, PREPARE_RETRY, RecoveredContainer, Stage, StopCause, StopOptions,
 };
+pub use membership::{CommandError, CommandKind, MemberCommand, MemberEvent};
 pub use policy::{ContainerPolicy, Member, Policy, Role};
 pub use replica::{
     ANY_PORT, Action, Event, LISTEN_TIMEOUT, ListenPhase, Machine, PortWait, PortWarning, REMOVE_RETRY, Size, State,

@@ -167,6 +167,9 @@ pub struct Policy {
     pub drain_timeout: DurationMs,
     /// The TCP ports on which the replica must listen to be ready, unless its first container has a check for that.
     pub ports: BTreeSet<u16>,
+    /// Set for a member of a replicated database.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication: Option<Box<gantry_model::spec::Replication>>,
 }
 
 impl Policy {
@@ -189,6 +192,7 @@ impl Policy {
             members: init.chain(others).collect(),
             drain_timeout: template.drain_timeout(),
             ports,
+            replication: template.replication.clone(),
         }
     }
 }

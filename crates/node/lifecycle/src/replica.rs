@@ -27,6 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::checks::CheckKind;
 use crate::container::{ContainerEvent, ContainerMachine, Ending, RecoveredContainer, Stage, StopCause, StopOptions};
+use crate::membership::Membership;
 use crate::policy::{Member, Policy, Role};
 use shutdown::Shutdown;
 use traffic::{Drain, Listening};
@@ -120,6 +121,9 @@ pub struct Machine {
     drain: Option<Drain>,
     #[serde(skip)]
     listening: Listening,
+    /// Set for a member of a replicated database, from its first step.
+    #[serde(skip)]
+    membership: Option<Box<Membership>>,
     /// Whether the containers of a resumed machine have not been looked up yet. Nothing is reported until then.
     #[serde(skip)]
     is_unverified: bool,
@@ -174,6 +178,7 @@ impl Machine {
             sizes: BTreeMap::new(),
             drain: None,
             listening: Listening::default(),
+            membership: None,
             is_unverified: false,
             ready_since: None,
             observed: Observed {
@@ -239,7 +244,8 @@ impl Machine {
         match &self.state {
             State::Active | State::Stopping { .. } => {
                 let timers = self.indexes().filter_map(|index| self.timer(index));
-                timers.chain(self.expires_at()).min()
+                let of_member = self.membership.as_ref().and_then(|membership| membership.wake_at());
+                timers.chain(self.expires_at()).chain(of_member).min()
             }
             State::Removing { retry_at } => *retry_at,
             State::Assigned | State::Releasing { .. } | State::Ended | State::Gone => None,
@@ -258,6 +264,7 @@ impl Machine {
         let mut actions = self.transition(event, now);
         actions.extend(self.advance(now));
         actions.extend(self.verify_ports());
+        actions.extend(self.advance_membership(now));
         self.observe(now);
         if should_persist && self.checkpoint() != mark && !self.is_repeatable(&mark, is_request) {
             actions.insert(0, Action::Save);
@@ -324,6 +331,11 @@ impl Machine {
                 return self.step_container(index, event, now);
             }
             Event::Container(..) => {}
+            Event::Membership(event) => {
+                if let Some(commands) = &self.policy.replication {
+                    self.membership.get_or_insert_default().handle(commands, event, now);
+                }
+            }
             Event::Listening { attempt, warning } => return self.on_listening(attempt, warning),
             Event::Draining(message) => self.on_draining(message),
             Event::Drained if self.drain.is_some() => self.end_drain(Desired::Stop),
@@ -506,6 +518,20 @@ impl Machine {
             actions.extend(self.remove());
         }
         actions
+    }
+
+    /// Returns the commands of a member that are due. They run only while its first main container does.
+    fn advance_membership(&mut self, now: Timestamp) -> Vec<Action> {
+        let (Some(commands), Some(index)) = (&self.policy.replication, self.first_main()) else {
+            return vec![];
+        };
+        let container = &self.containers[index];
+        let is_running = self.state == State::Active && !self.is_unverified && container.is_running();
+        let membership = self.membership.get_or_insert_default();
+        let due = membership.advance(commands, is_running.then(|| container.attempt()), now);
+        due.into_iter()
+            .map(|command| Action::Membership(index, command))
+            .collect()
     }
 
     fn start_unblocked(&mut self, now: Timestamp) -> Vec<Action> {

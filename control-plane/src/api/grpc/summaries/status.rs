@@ -4,6 +4,7 @@
 
 use std::borrow::Cow;
 
+use gantry_model::member::MemberRole;
 use gantry_model::object::{
     Availability, ConditionKind, ConditionReason, Node, NodeCondition, NodeStatus, Replica, ReplicaStatus, Service,
 };
@@ -100,7 +101,12 @@ impl<'a> Status<'a> {
             ReplicaStatus::Preparing => (Progressing, "preparing"),
             ReplicaStatus::Starting => (Progressing, "starting"),
             ReplicaStatus::Held => (Progressing, "held"),
-            ReplicaStatus::Ready => (Healthy, "ready"),
+            ReplicaStatus::Ready => match replica.claimed_role() {
+                Some(MemberRole::Primary) if is_winning_claim(state, replica) => (Healthy, "primary"),
+                Some(MemberRole::Primary) => (Degraded, "disputed primary"),
+                Some(MemberRole::Standby) => (Healthy, "standby"),
+                None => (Healthy, "ready"),
+            },
             ReplicaStatus::NotReady => (Degraded, "not ready"),
             ReplicaStatus::Unhealthy => (Degraded, "unhealthy"),
             ReplicaStatus::Paused => (Degraded, "paused"),
@@ -281,4 +287,11 @@ pub const fn add_replicas(sum: &mut api::ReplicaCounts, counts: api::ReplicaCoun
     sum.updated = sum.updated.saturating_add(counts.updated);
     sum.completed = sum.completed.saturating_add(counts.completed);
     sum.failed = sum.failed.saturating_add(counts.failed);
+}
+
+fn is_winning_claim(state: &State, replica: &Replica) -> bool {
+    let primary = state
+        .service(replica.service)
+        .and_then(|service| state.primary(service));
+    primary.is_none_or(|primary| primary.member().is_some_and(|winner| winner.id == replica.id))
 }

@@ -79,6 +79,7 @@ message! { assignment::ListDelta<assignment::Endpoint> => internal::EndpointDelt
 
 message! { assignment::ListDelta<Ipv4Addr> => internal::AddressDelta }
 
+message! { assignment::RoleRoutes => internal::RoleRoutes }
 message! { assignment::PodAssignment => internal::PodAssignment }
 
 message! { assignment::PodNames => internal::PodNames }

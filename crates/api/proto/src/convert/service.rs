@@ -1,6 +1,6 @@
 //! Conversions for `service.proto`.
 
-use gantry_model::{explain, object, phase};
+use gantry_model::{explain, member, object, phase};
 
 use super::{Convert, DecodeError, long_name};
 use crate::api;
@@ -73,6 +73,13 @@ message! { object::Replica => api::Replica }
 
 message! { object::ReplicaExtra => api::ReplicaExtra }
 message! { gantry_model::stable_address::StableAddress => api::StableAddress }
+message! { member::MemberTasks => api::MemberTasks }
+message! { member::Handover => api::Handover }
+message! { member::LostMember => api::LostMember }
+message! { member::MemberStatus => api::MemberStatus }
+message! { member::HandoverStatus => api::HandoverStatus }
+enumeration! { member::MemberRole => api::ReplicationRole { Primary, Standby } }
+enumeration! { member::HandoverStep => api::HandoverStep { Waiting, Switching, Done } }
 message! { object::Preparation => api::Preparation }
 message! { object::ReplicaMetadata => api::ReplicaMetadata { labels, conditions, changes } except {
     annotations: Default::default(), owners: Vec::new(), finalizers: Vec::new(), stop_timeout: None,

@@ -5,6 +5,7 @@ use gantry_model::{DurationMs, spec};
 use crate::api;
 
 message! { spec::ReplicaTemplate => api::ReplicaTemplate }
+message! { spec::Replication => api::Replication }
 
 message! { spec::RuntimeClass => api::RuntimeClass }
 

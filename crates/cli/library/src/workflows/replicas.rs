@@ -6,6 +6,7 @@ use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::{Client, Query};
 use gantry_env::{Env, System};
+use gantry_model::member::MemberRole;
 use gantry_model::object::{
     ConditionKind, Node, NodeStatus, PreparationState, Replica, ReplicaStatus, Service, ServiceStatus, Slot,
 };
@@ -302,7 +303,16 @@ fn status(replica: &Replica, now: Timestamp) -> String {
         (Phase::Failed, _) => observed.last_exit.map(|exit| exit_suffix(&exit)).unwrap_or_default(),
         _ => String::new(),
     };
-    format!("{phase} {since}{detail}")
+    // The epoch distinguishes the primary from one that has been deposed and does not know that yet.
+    let role = match (
+        replica.claimed_role(),
+        observed.member().map_or(0, |member| member.epoch),
+    ) {
+        (Some(role @ MemberRole::Primary), epoch @ 1..) => format!(", {role} in epoch {epoch}"),
+        (Some(role), _) => format!(", {role}"),
+        (None, _) => String::new(),
+    };
+    format!("{phase} {since}{detail}{role}")
 }
 
 fn exit_suffix(exit: &gantry_model::phase::Exit) -> String {

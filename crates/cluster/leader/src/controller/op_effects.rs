@@ -43,6 +43,7 @@ pub fn assumed_replica(op: &Op) -> Option<ReplicaId> {
         | Op::Relocate { .. }
         | Op::ClearRelocation { .. }
         | Op::Prepare { .. }
+        | Op::SetMemberTasks { .. }
         | Op::Observe { .. }
         | Op::Explain { .. }
         | Op::AddImageLocation { .. }
@@ -70,7 +71,9 @@ pub fn estimated_size(op: &Op) -> usize {
             1536 + volumes + 192 * (manifest.blobs.len() + manifest.manifests.len())
         }
         Op::Record(event) => 384 + event.message.len(),
-        Op::Audit(_) | Op::Put(_) | Op::SetMetadata { .. } | Op::Prepare { .. } => 384 + op.stored_size().unwrap_or(0),
+        Op::Audit(_) | Op::Put(_) | Op::SetMetadata { .. } | Op::Prepare { .. } | Op::SetMemberTasks { .. } => {
+            384 + op.stored_size().unwrap_or(0)
+        }
         Op::RemoveImageLocation { digest, .. } => 384 + digest.len(),
         Op::Delete(_)
         | Op::Assign { .. }

@@ -111,7 +111,19 @@ pub fn changes_set(change: &Change) -> bool {
         )),
         _ => None,
     };
-    replica(&change.before) != replica(&change.after)
+    replica(&change.before) != replica(&change.after) || changes_member(change)
+}
+
+/// Whether the change alters the claim, the handover or the tasks of a member.
+fn changes_member(change: &Change) -> bool {
+    let (Some(Object::Replica(before)), Some(Object::Replica(after))) =
+        (change.before.as_deref(), change.after.as_deref())
+    else {
+        return false;
+    };
+    before.observed.member() != after.observed.member()
+        || before.claimed_role() != after.claimed_role()
+        || before.extra.member_tasks != after.extra.member_tasks
 }
 
 /// Returns the keys of the configs and secrets that a replica uses.
@@ -212,6 +224,7 @@ fn replica_assignment(state: &State, node: NodeId, id: ReplicaId) -> Option<Repl
                     || !replica.extra.devices.is_empty()
                     || pod_names::are_needed(&revision.spec, replica)
                     || replica.extra.is_initializer
+                    || replica.extra.member_tasks.is_some()
                     || !replica.extra.predecessors.is_empty()
                     || keeps_writable_layers(state, replica)
             })
@@ -237,6 +250,7 @@ fn pod_assignment(state: &State, node: &Node, replica: &Replica) -> Arc<PodAssig
         devices: replica.extra.devices.clone(),
         is_initializer: replica.extra.is_initializer,
         predecessors: replica.extra.predecessors.clone(),
+        member_tasks: replica.extra.member_tasks.clone(),
         keeps_layers: keeps_writable_layers(state, replica),
         ephemeral_containers: pulled.map(|ephemeral| ephemeral.container.clone()).collect(),
         ephemeral_volumes: changes.ephemeral_volumes.clone(),

@@ -7,8 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use gantry_model::assignment::{Endpoint, FrontendAssignment, ReplicaHost, ReplicaPolicy};
+use gantry_model::assignment::{Endpoint, FrontendAssignment, ReplicaHost, ReplicaPolicy, RoleRoutes};
 use gantry_model::cluster_network::POD_NETWORK;
+use gantry_model::member::MemberRole;
 use gantry_model::object::{Node, Replica, Service};
 use gantry_model::placeholder::Placeholders;
 use gantry_model::spec::{EndpointMode, PortSpec, ServiceSpec};
@@ -54,9 +55,10 @@ pub fn assignment(state: &State, frontend: Frontend<'_>, policies: Vec<ReplicaPo
             network.ipv6 = services.any(|service| service.networks.get(name).is_some_and(|attachment| attachment.ipv6));
         }
     }
+    let roles = owner.and_then(|service| role_routes(state, service, &replicas));
     let mut assignment = FrontendAssignment {
         hosts: match owner {
-            Some(service) => hosts(state, service, &replicas),
+            Some(service) => hosts(state, service, &replicas, roles.is_some().then_some(&endpoints)),
             None => served
                 .iter()
                 .filter_map(|target| named_host(frontend, target))
@@ -85,6 +87,7 @@ pub fn assignment(state: &State, frontend: Frontend<'_>, policies: Vec<ReplicaPo
         trial_split: splits::of_trial(state, frontend),
         stable_replicas: owner.map_or_else(Vec::new, |service| stable_replicas(service, &replicas)),
         only_slot_address: owner.and_then(|service| only_slot_address(service, &replicas)),
+        roles,
     };
     dual_stack::complete(state, frontend, &served, &mut assignment);
     addresses::complete(state, frontend, &mut assignment);
@@ -152,8 +155,24 @@ fn only_slot_address(service: &Service, replicas: &[&Replica]) -> Option<Ipv4Add
     is_only.then_some(address)
 }
 
-/// Returns the placed replicas that are not endpoints or have a hostname.
-fn hosts(state: &State, service: &Service, replicas: &[&Replica]) -> Vec<ReplicaHost> {
+/// Returns the standbys of a service that is routed by role.
+fn role_routes(state: &State, service: &Service, replicas: &[&Replica]) -> Option<Box<RoleRoutes>> {
+    state.primary(service)?;
+    // Connections must not wait for a primary that is not going to come.
+    let is_wanted = service.suspension.is_none() && !service.deleting && service.spec.mode.slots() != Some(0);
+    if !is_wanted && !replicas.iter().any(|replica| replica.is_active()) {
+        return None;
+    }
+    let standbys = replicas
+        .iter()
+        .filter(|replica| replica.is_endpoint() && state.role_of(replica) == Some(MemberRole::Standby));
+    Some(Box::new(RoleRoutes {
+        standbys: standbys.map(|replica| replica.id).collect(),
+    }))
+}
+
+/// Returns the placed replicas that are not endpoints or have a hostname. With roles, only those in `primary` are endpoints.
+fn hosts(state: &State, service: &Service, replicas: &[&Replica], primary: Option<&[Endpoint]>) -> Vec<ReplicaHost> {
     // A one-off command has the hostname of its service, but must not receive that service's connections.
     let with_hostname = |spec: &&ServiceSpec| spec.template.first().spec.hostname.is_some() && !spec.is_one_off();
     let revisions = state.revisions_of(service.id);
@@ -162,7 +181,11 @@ fn hosts(state: &State, service: &Service, replicas: &[&Replica]) -> Vec<Replica
         .collect();
     let host = |replica: &&Replica| {
         let spec = named.get(&replica.revision);
-        if !replica.is_active() || (spec.is_none() && replica.is_endpoint()) {
+        let is_endpoint = match primary {
+            Some(endpoints) => endpoints.iter().any(|endpoint| endpoint.replica == replica.id),
+            None => replica.is_endpoint(),
+        };
+        if !replica.is_active() || (spec.is_none() && is_endpoint) {
             return None;
         }
         let node = state.node(replica.node.filter(|node| state.is_ready(*node))?)?;

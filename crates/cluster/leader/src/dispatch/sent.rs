@@ -69,10 +69,15 @@ pub fn credentials_mark(state: &State, has_credentials: bool) -> u8 {
     cluster.map_or(0, |cluster| (cluster.keys.ca_generation.to_le_bytes()[0] & 0xf) << 2)
 }
 
-/// Returns the bits of a replica's hash that change with its metadata and its service. They start at bit 8, and are
-/// zero for an untouched replica.
+/// Returns the bits of a replica's hash that change with its metadata, its service and its tasks as a member. They start
+/// at bit 8, and are zero for an untouched replica.
 pub fn metadata_mark(replica: &Replica) -> u64 {
-    replica.metadata().version << u8::BITS
+    let tasks = replica.extra.member_tasks.as_ref().map_or(0, |tasks| {
+        let mut hasher = DefaultHasher::new();
+        hash_json(serde_json::to_vec(tasks), &mut hasher);
+        hasher.finish()
+    });
+    replica.metadata().version.wrapping_add(tasks) << u8::BITS
 }
 
 /// Computes a 64-bit hash. Missing an update through a collision is less likely than losing it to a disk failure.
@@ -122,11 +127,13 @@ fn hash_service(service: &FrontendAssignment, hasher: &mut DefaultHasher) {
         trial_split,
         stable_replicas,
         only_slot_address,
+        roles,
     } = service;
     (id, namespace, name, members, hosts, one_off_of, demand).hash(hasher);
     // Empty values add nothing, so that the hashes that agents have saved stay valid.
     stable_replicas.iter().for_each(|replica| replica.hash(hasher));
     only_slot_address.iter().for_each(|address| address.hash(hasher));
+    roles.iter().for_each(|roles| roles.hash(hasher));
     // Cluster-assigned IDs need no collision-resistant hash.
     let mut all = 0;
     for Endpoint {

@@ -407,6 +407,7 @@ impl Subscriptions {
                 replica.desired,
                 assigned_state(replica),
                 replica.metadata().version,
+                replica.extra.member_tasks.clone(),
             )
         };
         if before.map(assigned) != after.map(assigned) {

@@ -7,6 +7,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 
 use gantry_model::assignment::{Endpoint, TargetOverride};
 use gantry_model::cluster_network::POD_NETWORK;
+use gantry_model::member::HandoverStep;
 use gantry_model::object::Replica;
 use gantry_model::resource::{LabelSelector, ListedEndpoint};
 use gantry_model::spec::{PortMapping, ServiceSpec};
@@ -60,8 +61,12 @@ pub fn targets<'a>(state: &'a State, frontend: Frontend<'a>) -> Vec<Target<'a>> 
         Backend::Service(service) => {
             let replicas = state.replicas_of(service.id);
             let mut targets: Vec<Target<'a>> = replicas.filter_map(|replica| target(replica, Origin::Owner)).collect();
-            skip_closed_ports(&service.spec, &mut targets);
-            fall_back_to_unhealthy(state, &mut targets);
+            if let Some(primary) = state.primary(service) {
+                serve_primary(state, primary.member(), &mut targets);
+            } else {
+                skip_closed_ports(&service.spec, &mut targets);
+                fall_back_to_unhealthy(state, &mut targets);
+            }
             targets
         }
         Backend::Selector(labels) => {
@@ -94,6 +99,16 @@ pub fn targets<'a>(state: &'a State, frontend: Frontend<'a>) -> Vec<Target<'a>> 
     }
     targets.sort_unstable_by_key(|target| target.endpoint().replica);
     targets
+}
+
+/// Serves only the primary, unless it is about to hand its role over. Nothing could stand in for one that is unhealthy.
+fn serve_primary(state: &State, primary: Option<&Replica>, targets: &mut [Target<'_>]) {
+    let served = primary
+        .filter(|replica| replica.is_endpoint() || gantry_reconcile::is_kept_unhealthy(state, replica))
+        .filter(|replica| !replica.is_at_handover_step(HandoverStep::Switching));
+    for target in targets {
+        target.is_served = served.is_some_and(|served| target.replica.is_some_and(|replica| replica.id == served.id));
+    }
 }
 
 /// Sends no traffic to replicas that are known not to listen, as long as another one does.

@@ -27,7 +27,7 @@ pub(super) fn conceal(spec: &ServiceSpec, observed: &mut Observed) {
         || observed
             .containers
             .iter()
-            .any(|container| !container.message.is_empty());
+            .any(|container| !container.message.is_empty() || container.member.is_some());
     if spec.confidential.is_empty() || !has_messages {
         return;
     }
@@ -56,6 +56,9 @@ pub(super) fn conceal(spec: &ServiceSpec, observed: &mut Observed) {
     if !observed.containers.is_empty() {
         for container in observed.containers.iter_mut() {
             container.message = hide(&container.message, &texts, CONTAINER_MESSAGE_BYTES_MAX).into();
+            for text in container.member.iter_mut().flat_map(|status| status.texts_mut()) {
+                *text = hide(text, &texts, CONTAINER_MESSAGE_BYTES_MAX).into();
+            }
         }
     }
 }

@@ -8,6 +8,7 @@ use gantry_model::limits::{
     CONTAINER_MESSAGE_BYTES_MAX, CONTAINERS_MAX, MESSAGE_BYTES_MAX, TERMINATION_MESSAGE_BYTES_MAX,
     TERMINATION_MESSAGES_BYTES_MAX, truncate,
 };
+use gantry_model::object::Replica;
 use gantry_model::phase::{Desired, Observed};
 use gantry_model::{NodeId, ReplicaId};
 use gantry_reconcile::must_listen;
@@ -69,6 +70,7 @@ pub fn report(state: &State, node: NodeId, id: ReplicaId, mut report: Report) ->
                         .map(|resources| Box::new(resources.cpu_and_memory()));
                     container.termination_message = truncate(&container.termination_message, share).into();
                 }
+                limit_member_status(state, replica, &mut observed);
             }
             Some(Op::Observe {
                 replica: id,
@@ -76,6 +78,26 @@ pub fn report(state: &State, node: NodeId, id: ReplicaId, mut report: Report) ->
             })
         }
         Report::Removed => (replica.desired == Desired::Remove).then_some(Op::Delete(Key::Replica(id))),
+    }
+}
+
+/// Keeps the status of a member only if the replica is one, and bounds its texts.
+fn limit_member_status(state: &State, replica: &Replica, observed: &mut Observed) {
+    let revision = state.revision_without_changes(replica);
+    let mut is_expected = revision.is_some_and(|revision| revision.spec.template.replication.is_some());
+    for container in observed.containers.iter_mut() {
+        container.member.take_if(|_| !std::mem::take(&mut is_expected));
+        // A new agent does not know the last epoch, which must go on outranking older claims.
+        if let Some(status) = container
+            .member
+            .as_mut()
+            .filter(|status| status.role.is_none() && status.epoch == 0)
+        {
+            status.epoch = replica.observed.member().map_or(0, |stored| stored.epoch);
+        }
+        for text in container.member.iter_mut().flat_map(|status| status.texts_mut()) {
+            *text = truncate(text, CONTAINER_MESSAGE_BYTES_MAX).into();
+        }
     }
 }
 

@@ -94,6 +94,9 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
     let mut paced = ServiceSpec::default();
     paced.update.batches_mut().set_parallelism(1);
     paced.update.batches_mut().skips_trial = true;
+    paced.placement.disruption_group = record(json!("quorum"));
+    paced.template.replication =
+        record(json!({ "can_stop": ["check"], "switchover": ["switch"], "member_lost": ["tell"] }));
     paced.update.batches_mut().trial = record(json!({ "max_error_permille": 20, "max_latency": 300, "test": "smoke" }));
     specs.push(paced);
     let mut spec = ServiceSpec::default();
@@ -135,6 +138,7 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
         "naming": { "ordinal": { "prefix": "db" } },
         "hostname": "db", "subdomain": "peers", "service_account": "default",
     }));
+    spec.volume_policies.push(record(json!({ "volume": "cache", "needs_no_copy": true })));
     spec.volume_policies.push(record(json!({
         "volume": "data", "size": 1 << 30, "standby": { "every": 30_000, "promote_max_age": 300_000 },
         "backup": {
@@ -626,6 +630,10 @@ fn operations() -> Vec<Op> {
             sequence: id,
             ready: true,
             at: AT,
+            containers: record(json!([{ "name": "main", "state": "running", "member": {
+                "role": "primary", "epoch": 2, "role_error": "timed out", "is_leaving": true,
+                "handover": { "requested_at": AT, "step": "switching", "error": "no candidate" },
+            } }])),
             ..Observed::default()
         },
     };
@@ -658,6 +666,13 @@ fn operations() -> Vec<Op> {
                 },
                 ..Default::default()
             }),
+        },
+        Op::SetMemberTasks {
+            replica,
+            tasks: record(json!({
+                "handover": { "requested_at": AT, "is_paused": true },
+                "lost": [{ "slot": { "index": 2 }, "role": "primary", "down_since": AT }],
+            })),
         },
         Op::Prepare {
             replica,

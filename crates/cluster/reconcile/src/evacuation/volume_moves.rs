@@ -8,7 +8,7 @@ use gantry_model::object::{NodeStatus, Replica, Service, Slot, VolumeRecord};
 use gantry_model::phase::Desired;
 use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
 use gantry_model::{ByteSize, DurationMs, NodeId, ServiceId};
-use gantry_scheduler::{Disruption, Disruptions, has_budget};
+use gantry_scheduler::{Disruption, Disruptions, StopRefusal, has_budget};
 use gantry_state::State;
 
 use crate::plan::View;
@@ -56,14 +56,16 @@ pub fn users_blocker(state: &State, node: NodeId, keys: &BTreeSet<String>) -> Op
         if service.spec.mode.is_job() {
             return Some(format!("waiting for {} to end", replica.object()));
         }
-        let budget = disruptions
-            .request_stop(state, replica, Disruption::Eviction)
-            .err()?
-            .status;
-        Some(format!(
-            "waiting for the disruption budget of {}, which {budget}",
-            service.object()
-        ))
+        Some(
+            match disruptions.request_stop(state, replica, Disruption::Eviction).err()? {
+                StopRefusal::Budget(budget) => format!(
+                    "waiting for the disruption budget of {}, which {}",
+                    service.object(),
+                    budget.status
+                ),
+                StopRefusal::Turn(turn) => format!("waiting for {}: {turn}", replica.object()),
+            },
+        )
     })
 }
 

@@ -9,7 +9,7 @@ use gantry_model::object::{Availability, Replica, StopCause, StopReason};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::GANG_REPLICAS_MAX;
 use gantry_model::{ReplicaId, ServiceId};
-use gantry_scheduler::{BudgetRefusal, Disruption, Disruptions, GangRoom, RoomMeans, SchedulerCache, Stop};
+use gantry_scheduler::{Disruption, Disruptions, GangRoom, RoomMeans, SchedulerCache, Stop, StopRefusal};
 use gantry_state::State;
 
 use super::{GangPlan, Group, Search, WaitingGang, waiting_gangs};
@@ -128,7 +128,7 @@ impl WaitingGang<'_> {
     }
 
     /// Requests the stops of all running replicas. After a refusal, `disruptions` still has the stops that preceded it.
-    fn request_stops(&self, state: &State, disruptions: &mut Disruptions) -> Result<Vec<Stop>, BudgetRefusal> {
+    fn request_stops(&self, state: &State, disruptions: &mut Disruptions) -> Result<Vec<Stop>, StopRefusal> {
         self.slots
             .running
             .iter()

@@ -9,6 +9,7 @@ use gantry_model::{ServiceId, plural};
 use gantry_state::State;
 
 use crate::names::{display_name, not_serving_reason, warning};
+use crate::reports::roles;
 use crate::reports::tally::Tally;
 use crate::reports::verdict::{Verdict, suspended, verdict};
 use crate::requirements::retry::job_failure;
@@ -156,7 +157,10 @@ fn message(state: &State, service: &Service, replicas: &[&Replica], wanted: u32,
         .iter()
         .find_map(|replica| Some(format!("{}: {}", display_name(state, replica), warning(replica)?)));
     let obstacle = first_problem.or_else(|| closed_node::describe_rollout(state, service));
-    let obstacle = obstacle.filter(|_| updated < wanted);
+    let obstacle = obstacle
+        .filter(|_| updated < wanted)
+        .or_else(|| roles::describe_turn(state, service))
+        .or_else(|| roles::missing_primary(state, service).filter(|_| ready > 0));
     match (fetching.or(obstacle).or(first_warning).or(trial), failed) {
         (Some(first_problem), _) => format!("{count}; {first_problem}"),
         (_, Some(rollout)) => format!("{count}; the last update failed: {}", rollout.message),

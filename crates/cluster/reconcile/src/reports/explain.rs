@@ -21,6 +21,7 @@ use crate::evacuation::{attachments, volume_moves};
 use crate::names::{auxiliary_exit, display_name, last_exit, not_serving_reason, pod_name, replica_object, warning};
 use crate::remedies;
 use crate::reports::convergence::converged;
+use crate::reports::roles;
 use crate::requirements::{budget, depends, desired, strategy};
 use crate::rollouts::{exposure, rollout};
 use crate::scaling::sleep;
@@ -167,7 +168,7 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
             RolloutState::Superseded => {}
         }
     }
-    diagnosis.reasons.extend(exhausted_budget(state, service));
+    explain_members(state, service, &mut diagnosis);
     if let Some(stage) = strategy::awaiting_promotion(service) {
         diagnosis.reasons.push(stage);
         diagnosis.hint = hint!(
@@ -271,6 +272,20 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
     }
     diagnosis.reasons.extend(shared_path);
     diagnosis
+}
+
+/// Adds the roles, and what keeps a planned change from stopping a replica.
+fn explain_members(state: &State, service: &Service, diagnosis: &mut Diagnosis) {
+    let turn = roles::describe_turn(state, service);
+    if turn.is_some() {
+        diagnosis.hint =
+            "to stop a member without waiting, run `gantry stop SERVICE.SLOT`, and start it again later".into();
+    }
+    let wait = turn.or_else(|| exhausted_budget(state, service));
+    let lines = wait.into_iter().chain(roles::describe(state, service));
+    diagnosis
+        .reasons
+        .extend(lines.filter(|line| !diagnosis.summary.contains(line)));
 }
 
 /// Describes the preemption that has left a replica without a node.

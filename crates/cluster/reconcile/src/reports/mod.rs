@@ -6,6 +6,7 @@ pub(crate) mod convergence;
 pub(crate) mod deadlines;
 pub(crate) mod degraded;
 pub(crate) mod explain;
+pub(crate) mod roles;
 pub(crate) mod status;
 pub(crate) mod tally;
 pub(crate) mod verdict;

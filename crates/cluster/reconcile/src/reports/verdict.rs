@@ -8,6 +8,7 @@ use gantry_model::spec::Replacement;
 use gantry_state::State;
 
 use crate::names::{display_name, not_serving_reason};
+use crate::reports::roles;
 use crate::reports::tally::Tally;
 use crate::requirements::blocker::blocked;
 use crate::requirements::initializer::may_run;
@@ -66,7 +67,10 @@ pub(crate) fn verdict(state: &State, service: &Service, tally: &Tally<'_>) -> Ve
     let has_ended_for_good = service.spec.behavior.job_outcome_is_final() && service.job.ended.is_some();
     let has_succeeded = (service.deleting || has_ended_for_good) && service.job.revision == service.revision;
     if has_succeeded || (!is_rolling && tally.is_settled(service) && !is_migrating(state, service, tally)) {
-        return Verdict::Converged(ConditionReason::ReplicasReady, String::new());
+        return match roles::missing_primary(state, service) {
+            Some(message) => Verdict::Progressing(ConditionReason::ReplicasPending, message),
+            None => Verdict::Converged(ConditionReason::ReplicasReady, String::new()),
+        };
     }
     if let Some((blocker, why)) = blocked(service, tally.replicas.iter().copied()) {
         let message = why.summary.clone();

@@ -32,7 +32,7 @@ use crate::rollouts::rollback::{rollback_to, rollback_warning};
 use crate::rollouts::trial::TrialStage;
 use crate::rollouts::{failures, surplus, trial};
 use crate::slots::progress::{SlotProgress, progress};
-use crate::slots::{closed_node, fence, overlap, stage, stateful};
+use crate::slots::{closed_node, fence, members, overlap, stage, stateful};
 
 /// How many slots a growing batch has for each that is done, so that the batches have 1, 4, 16 and so on.
 const BATCH_GROWTH: usize = 3;
@@ -416,12 +416,15 @@ fn schedule(
     };
     let most = stage::remaining_quota(rollout, config, slots).min(size);
     let highest_first = stateful::is_ordered(builder.service) || keeps_first_slot(rollout, config);
-    let next = next_batch(slots, most, highest_first);
+    let mut next = next_batch(slots, slots.len(), highest_first);
+    members::sort_by_role(builder, &mut next);
+    next.truncate(most);
     let order = overlap::order(builder, config, slots.len());
     let mut batch = within_budget(builder, &next, slots, order);
     batch.retain(|slot| exclusive_obstacle(builder, *slot).is_none());
     if batch.is_empty() && !next.is_empty() {
-        wait_or_pause(builder, rollout, config, &next);
+        let obstacle = next.iter().find_map(|slot| exclusive_obstacle(builder, *slot));
+        wait_or_pause(builder, rollout, config, obstacle);
         return Vec::new();
     }
     if awaits_images(builder, &batch, config, slots.len()) {
@@ -443,7 +446,9 @@ fn schedule(
         builder.requeue_at(due);
         return Vec::new();
     }
-    if batch.is_empty() {
+    if let Some(obstacle) = members::limit_batch(builder, &mut batch) {
+        wait_or_pause(builder, rollout, config, Some(obstacle));
+    } else if batch.is_empty() {
         complete(builder, rollout);
     } else {
         rollout.first_batch_verified = rollout.batch_done_at.is_some();
@@ -564,9 +569,13 @@ fn within_budget(
     allowed
 }
 
-/// Waits while none of the `next` slots may be replaced, because the budget is exhausted or an unreachable replica may
-/// still be running. Pauses the rollout after the progress deadline.
-fn wait_or_pause(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout, config: &UpdateConfig, next: &[Slot]) {
+/// Waits while no slot may be replaced, because of an `obstacle` or else the budget. Pauses the rollout after the progress deadline.
+fn wait_or_pause(
+    builder: &mut PlanBuilder<'_>,
+    rollout: &mut Rollout,
+    config: &UpdateConfig,
+    obstacle: Option<String>,
+) {
     if config.progress_deadline == DurationMs::ZERO {
         return;
     }
@@ -577,7 +586,6 @@ fn wait_or_pause(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout, config: &
         builder.requeue_at(due);
         return;
     }
-    let obstacle = next.iter().find_map(|slot| exclusive_obstacle(builder, *slot));
     let why = obstacle.or_else(|| budget::describe_exhausted(builder.budget?));
     rollout.message = why.unwrap_or_else(|| "its disruption budget allows no disruption".to_string());
     rollout.state = RolloutState::Paused;

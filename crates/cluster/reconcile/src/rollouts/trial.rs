@@ -65,7 +65,9 @@ pub(crate) fn update(
 
 /// Gives an update its trial, and returns whether that runs beside the old revision.
 fn open(builder: &PlanBuilder<'_>, rollout: &mut Rollout, config: &UpdateConfig) -> bool {
-    if config.skips_trial || !may_have_trial(builder, rollout) {
+    // The new replicas are standbys until the last step, and so have no clients.
+    let has_no_evidence = builder.service.spec.has_roles() && config.trial.test.is_none();
+    if config.skips_trial || has_no_evidence || !may_have_trial(builder, rollout) {
         return false;
     }
     let baseline = baseline(builder, rollout, config);

@@ -9,6 +9,7 @@ pub(crate) mod closed_node;
 pub(crate) mod drain;
 pub(crate) mod eviction;
 pub(crate) mod fence;
+pub(crate) mod members;
 pub(crate) mod overlap;
 pub(crate) mod placement_status;
 pub(crate) mod preparation;

@@ -74,6 +74,10 @@ fn check_timeout(builder: &mut PlanBuilder<'_>, old: &Replica) -> bool {
 /// Cancels a relocation whose successor failed or cannot start first, and returns whether it did. `replicas` are the
 /// slot's replicas, oldest first.
 pub(crate) fn cancel_failed(builder: &mut PlanBuilder<'_>, replicas: &[&Replica], goal: Goal) -> bool {
+    // A member stops first, after its handover.
+    if builder.service.spec.template.replication.is_some() {
+        return false;
+    }
     let mut current = replicas
         .iter()
         .copied()

@@ -49,6 +49,10 @@ pub(crate) fn scale_in(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
         if replica.is_active() && !stateful::may_scale_in(builder, replica) {
             continue;
         }
+        // Nothing is left to hand over to after a scale to zero.
+        if replica.is_member() && !wanted.slots.is_empty() && builder.request_turn(replica).is_err() {
+            continue;
+        }
         let disposition = reap::disposition(builder, replica, wanted);
         if replica.is_active() {
             builder.force_stop(replica, reason, disposition);

@@ -14,6 +14,7 @@ mod global;
 mod host_paths;
 mod job_ends;
 mod jobs;
+mod members;
 mod modified_files;
 mod properties;
 mod reaping;

@@ -5,6 +5,7 @@
 
 mod ingress;
 mod pod_names;
+mod roles;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 pub use ingress::{FrontendIngress, GatewayAssignment, PreviousRoute, RouteAssignment, TrafficSplit};
 pub use pod_names::PodNames;
+pub use roles::RoleRoutes;
 
 use crate::container::AttachedContainer;
 use crate::floating_pool::FloatingAddress;
@@ -269,6 +271,9 @@ pub struct PodAssignment {
     /// Whether it is stopped for a successor that takes over its writable layers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_layers: bool,
+    /// See [`crate::object::ReplicaExtra::member_tasks`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub member_tasks: Option<Box<crate::member::MemberTasks>>,
 }
 
 impl ReplicaAssignment {
@@ -411,6 +416,9 @@ pub struct FrontendAssignment {
     /// For a stateful service with one slot, the address of that slot, which its name resolves to. Since cluster version 16.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub only_slot_address: Option<Ipv4Addr>,
+    /// Set if the slots of its service have roles. Since cluster version 16.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub roles: Option<Box<RoleRoutes>>,
 }
 
 /// The exceptions to the isolation between a frontend's replicas and the nodes. The default makes none.
@@ -616,6 +624,7 @@ impl FrontendAssignment {
             trial_split,
             stable_replicas,
             only_slot_address,
+            roles,
         } = other;
         (&self.id, &self.namespace, &self.name) == (id, namespace, name)
             && (&self.endpoint_mode, &self.balance, &self.networks) == (endpoint_mode, balance, networks)
@@ -625,6 +634,7 @@ impl FrontendAssignment {
             && (&self.policies, &self.node_access, &self.floating) == (policies, node_access, floating)
             && (&self.demand, &self.trial_split) == (demand, trial_split)
             && (&self.stable_replicas, &self.only_slot_address) == (stable_replicas, only_slot_address)
+            && self.roles == *roles
     }
 
     /// Applies a delta.

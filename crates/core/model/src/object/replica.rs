@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{Preparation, Relocation, ReplicaMetadata, RevisionRecord, StopReason};
 use crate::boxed_or_default::static_default;
 use crate::explain::Explanation;
+use crate::member::{Handover, HandoverStatus, HandoverStep, MemberRole, MemberTasks};
 use crate::phase::{Desired, Observed, Phase};
 use crate::slot::Slot;
 use crate::spec::{DeviceGrant, ServiceSpec, SubmittedVolume};
@@ -105,6 +106,9 @@ pub struct ReplicaExtra {
     /// The addresses that its interface has in place of its routed address. Since cluster version 16.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stable_addresses: Vec<StableAddress>,
+    /// Set while the leader asks something of a [member](crate::member). Since cluster version 16.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub member_tasks: Option<Box<MemberTasks>>,
 }
 
 static_default!(ReplicaExtra);
@@ -179,6 +183,39 @@ impl Replica {
     #[must_use]
     pub fn preparation(&self) -> Option<&Preparation> {
         self.extra.preparation.as_deref()
+    }
+
+    /// Returns whether its agent reports it as a [member](crate::member) of a replicated database.
+    #[must_use]
+    pub fn is_member(&self) -> bool {
+        self.observed.member().is_some()
+    }
+
+    /// Returns the role that the replica claims while it runs. The claim is void if its node is down.
+    #[must_use]
+    pub fn claimed_role(&self) -> Option<MemberRole> {
+        let is_running = self.is_active() && self.observed.pid.is_some();
+        self.observed.member().filter(|_| is_running)?.role
+    }
+
+    /// Returns the leader's request to prepare for a stop.
+    #[must_use]
+    pub fn handover(&self) -> Option<Handover> {
+        self.extra.member_tasks.as_ref()?.handover
+    }
+
+    /// Returns the agent's report about the current request.
+    #[must_use]
+    pub fn handover_status(&self) -> Option<&HandoverStatus> {
+        let request = self.handover()?;
+        let status = self.observed.member()?.handover.as_ref()?;
+        (status.requested_at == request.requested_at).then_some(status)
+    }
+
+    /// Returns whether the current request has reached this step.
+    #[must_use]
+    pub fn is_at_handover_step(&self, step: HandoverStep) -> bool {
+        self.handover_status().is_some_and(|status| status.step == step)
     }
 
     /// Returns whether its labels differ from those of its template.

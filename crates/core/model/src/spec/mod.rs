@@ -36,6 +36,7 @@ mod probe;
 mod project_mount;
 mod projection;
 mod provenance;
+mod replication;
 mod resize;
 mod resources;
 mod restart;
@@ -111,6 +112,7 @@ pub use project_mount::{
 };
 pub use projection::{DataReference, FileSource, PodField, ProjectedFile, Projection, TokenProjection};
 pub use provenance::{Provenance, ProvenanceError};
+pub use replication::Replication;
 pub use resize::Resize;
 pub use resources::{BlockIo, GenericResource, MEMORY_LIMIT_MIN, Resources, SwapLimit};
 pub use restart::{RestartCondition, RestartPolicy};

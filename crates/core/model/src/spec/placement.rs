@@ -83,6 +83,9 @@ pub struct Placement {
     /// Disruption budget: the maximum number of replicas that voluntary disruptions may make unavailable at once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_unavailable: Option<Amount>,
+    /// The services of a namespace that have the same group [take turns](super::ServiceSpec::takes_turns). Since cluster version 16.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disruption_group: Option<Name>,
     /// Unless empty, a node must satisfy one of these sets in addition to `constraints`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub alternatives: Vec<ConstraintSet>,

@@ -291,6 +291,20 @@ impl ServiceSpec {
             || self.ports.iter().any(|port| port.changed_target_in(&other.ports).is_some())
     }
 
+    /// Returns whether its replicas report roles.
+    #[must_use]
+    pub fn has_roles(&self) -> bool {
+        let replication = self.template.replication.as_deref();
+        replication.is_some_and(|replication| replication.role.is_some())
+    }
+
+    /// Returns whether a planned change stops a replica only while all other members serve: the service's other slots, and those of
+    /// its disruption group.
+    #[must_use]
+    pub fn takes_turns(&self) -> bool {
+        self.template.replication.is_some() || self.placement.disruption_group.is_some()
+    }
+
     /// Returns whether agents must measure the service's replicas.
     #[must_use]
     pub fn needs_replica_metrics(&self) -> bool {

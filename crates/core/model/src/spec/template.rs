@@ -61,6 +61,9 @@ pub struct ReplicaTemplate {
     /// What the containers reserve and may use together, of CPU and memory. It needs `behavior.containers_share_limits`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<Box<Resources>>,
+    /// Set if the slots of a stateful service replicate each other's data. Since cluster version 16.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication: Option<Box<super::Replication>>,
 }
 
 /// The error for a [`RuntimeClass`] whose handler no node has.
@@ -229,6 +232,7 @@ impl From<Container> for ReplicaTemplate {
             readiness_gates: BoxedOrDefault::default(),
             identity: BoxedOrDefault::default(),
             runtime: None,
+            replication: None,
         }
     }
 }

@@ -103,9 +103,11 @@ structs! {
     HeaderChanges { Hidden: set add; Other: remove; }
     HttpGet { Hidden: path headers; Other: host port tls follows_redirects ignores_status; }
     LogDriver { Hidden: options; Other: kind; }
+    Replication { Hidden: can_stop switchover member_lost; Other: role; }
     ReplicaTemplate {
         Hidden: labels;
-        Other: init_containers containers volumes drain_timeout fs_group readiness_gates identity runtime resources;
+        Other: init_containers containers volumes drain_timeout fs_group readiness_gates identity runtime resources
+            replication;
     }
     ServiceSpec {
         Hidden: labels;
@@ -196,7 +198,8 @@ structs! {
         Other: constraints preferences max_replicas_per_node strategy rebalance safe_to_move affinities service_affinity tolerations
             attached_volumes claim_access
             priority priority_class names_other_namespaces file_shares never_preempts scheduling_gates scheduler
-            slot_offset ignores_cordon volumes image_volumes max_unavailable alternatives label_affinity label_spread
+            slot_offset ignores_cordon volumes image_volumes max_unavailable disruption_group
+            alternatives label_affinity label_spread
             gang shared_budgets;
     }
     PolicyRule { Other: from ports; }

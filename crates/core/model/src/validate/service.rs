@@ -57,6 +57,11 @@ pub(super) fn check_service(at: Field<'_>, spec: &ServiceSpec) {
     file_shares(at.key("placement"), spec);
     gang(at.key("placement").key("gang"), spec);
     check_claim_access(at.key("placement").key("claim_access"), spec);
+    if spec.placement.disruption_group.is_some() && !matches!(spec.mode, Mode::Replicated { .. }) {
+        at.key("placement")
+            .key("disruption_group")
+            .reject("only replicated services can take turns");
+    }
     restart(at.key("restart"), spec);
     rollouts(at, spec);
     at.key("ports").list(&spec.ports, PORTS_PER_SERVICE_MAX, port);

@@ -12,8 +12,8 @@ use crate::limits::{
     ARGUMENT_BYTES_MAX, CONTAINERS_MAX, DURATION_MAX, HOOKS_MAX, IDENTIFIER_BYTES_MAX, ITEMS_MAX, PATH_BYTES_MAX,
 };
 use crate::spec::{
-    Container, ExecHook, HealthTest, Hook, HttpGet, JoinKind, JoinSource, Probe, ProbeAction, ReplicaTemplate,
-    ServiceSpec,
+    Container, EndpointMode, ExecHook, HealthTest, Hook, HttpGet, JoinKind, JoinSource, Mode, Probe, ProbeAction,
+    ReplicaTemplate, Replication, ServiceSpec,
 };
 use crate::{ByteSize, DurationMs, Name};
 
@@ -33,6 +33,9 @@ pub(super) fn check_template(at: Field<'_>, spec: &ServiceSpec) {
         });
     check_identity(at.key("identity"), &template.identity);
     check_references(at, template);
+    if let Some(commands) = &template.replication {
+        replication(at.key("replication"), commands, spec);
+    }
     if let Some(resources) = &template.resources {
         check_resources(at.key("resources"), resources);
         if !spec.behavior.containers_share_limits {
@@ -198,6 +201,50 @@ fn shared_mounts(at: Field<'_>, container: &Container, template: &ReplicaTemplat
     });
 }
 
+fn replication(at: Field<'_>, commands: &Replication, spec: &ServiceSpec) {
+    if let Some(role) = &commands.role {
+        probe(at.key("role"), role, false);
+        if role.initial_delay != DurationMs::ZERO || role.stop_grace.is_some() {
+            at.key("role")
+                .reject("a role probe has no initial delay, and stops no container");
+        }
+        if !matches!(role.action, ProbeAction::Exec(_)) {
+            at.key("role")
+                .reject_with("a role probe prints the role, so it must be a command", "use 'exec'");
+        }
+    } else if !commands.switchover.is_empty() {
+        at.key("switchover")
+            .reject_with("without roles, no member is the primary", "add a 'role' probe");
+    }
+    for (key, words) in [
+        ("can_stop", &commands.can_stop),
+        ("switchover", &commands.switchover),
+        ("member_lost", &commands.member_lost),
+    ] {
+        if !words.is_empty() {
+            command(at.key(key), words);
+        }
+    }
+    if spec.stateful.is_none() || !matches!(spec.mode, Mode::Replicated { .. }) {
+        at.reject("only the slots of a stateful, replicated service can be members");
+    }
+    if spec.autoscale.is_some() || spec.sleep_after().is_some() {
+        at.reject_with(
+            "members cannot scale automatically or sleep",
+            "remove 'autoscale' and 'sleep_after'",
+        );
+    }
+    if spec.is_blue_green() {
+        at.reject_with("a member cannot run alongside its replacement", "remove 'blue_green'");
+    }
+    if commands.role.is_some() && (spec.endpoint_mode != EndpointMode::Vip || spec.networks.is_empty()) {
+        at.key("role").reject_with(
+            "only a virtual IP can follow the primary",
+            "remove 'endpoint_mode: dnsrr' and 'network_mode'",
+        );
+    }
+}
+
 fn probe(at: Field<'_>, probe: &Probe, is_readiness: bool) {
     at.key("initial_delay").duration(probe.initial_delay);
     at.key("stop_grace").duration(probe.stop_grace);
@@ -210,7 +257,7 @@ fn probe(at: Field<'_>, probe: &Probe, is_readiness: bool) {
             .within(probe.success_threshold, 1..=u32::MAX);
     } else if probe.success_threshold != 1 {
         at.key("success_threshold")
-            .reject("must be 1 for a startup or liveness probe");
+            .reject("must be 1, except in a readiness probe");
     }
     let at = at.key("action");
     match &probe.action {

@@ -12,7 +12,9 @@ use gantry_model::{ByteSize, MilliCpu};
 use serde::{Deserialize, Serialize};
 
 use super::steps::applied_specs;
-use super::{FAULT_PHASE_MS, Script, ScriptAction, Step, demand, gangs, moves, native_steps, pools, storage, trials};
+use super::{
+    FAULT_PHASE_MS, Script, ScriptAction, Step, demand, gangs, moves, native_steps, pools, roles, storage, trials,
+};
 use crate::kubernetes;
 use crate::rng::Rng;
 use crate::specs;
@@ -43,11 +45,13 @@ pub enum Feature {
     Volumes,
     /// Services have clients, and good and bad releases.
     Trials,
+    /// A database has a primary, which hands over before it stops.
+    Roles,
 }
 
 impl Feature {
     /// All features, in ascending order.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Native,
         Self::Kubernetes,
         Self::Moves,
@@ -59,6 +63,7 @@ impl Feature {
         Self::Csi,
         Self::Volumes,
         Self::Trials,
+        Self::Roles,
     ];
 
     /// Whether it acts on the service [`specs::WORKER`].
@@ -102,6 +107,8 @@ impl Script {
             Feature::Relief,
             Feature::Autoscaling,
             Feature::Sleep,
+            // Members can neither sleep nor scale automatically.
+            Feature::Roles,
         ] {
             if features.contains(&feature) {
                 add_feature(&mut steps, feature, seed);
@@ -139,6 +146,7 @@ fn add_feature(steps: &mut Vec<Step>, feature: Feature, seed: u64) {
         Feature::Csi => storage::add_csi(steps, storage::csi_setup(seed), rng),
         Feature::Volumes => storage::add_volumes(steps, rng),
         Feature::Trials => trials::add(steps, rng),
+        Feature::Roles => roles::add(steps, rng),
     }
 }
 

@@ -78,7 +78,7 @@ fn leave_volume_in_pool(steps: &mut Vec<Step>, rng: &mut Rng) {
 }
 
 /// Adds the reasons for a service to leave its node: outages and drains of random nodes, a restart, and a stop.
-fn disturb(steps: &mut Vec<Step>, service: &str, rng: &mut Rng) {
+pub(super) fn disturb(steps: &mut Vec<Step>, service: &str, rng: &mut Rng) {
     for _ in 0..rng.between(1, 4) {
         let at = rng.between(6_000, FAULT_PHASE_MS - 8_000);
         let node = rng.below(NODES as u64) as usize;

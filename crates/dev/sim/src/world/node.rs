@@ -3,6 +3,7 @@
 
 mod clients;
 mod containers;
+mod database;
 mod images;
 mod storage;
 mod trials;
@@ -571,6 +572,8 @@ impl World {
             return;
         };
         let desired = item.desired;
+        let tasks = item.pod.as_ref().and_then(|pod| pod.member_tasks.as_deref());
+        let tasks = gantry_lifecycle::MemberEvent::Tasks(tasks.cloned().unwrap_or_default());
         let is_fenced = item.spec.is_leased() && self.agent(node).is_some_and(|agent| !agent.has_lease);
         match self.worker(node, id) {
             Some(worker) => {
@@ -579,6 +582,7 @@ impl World {
             }
             None => self.spawn(node, item),
         }
+        self.worker_step(node, id, LifecycleEvent::Membership(tasks));
         self.worker_step(node, id, LifecycleEvent::Desired(desired));
         if is_fenced && self.bug != Some(InjectedBug::Unfenced) {
             self.worker_step(node, id, LifecycleEvent::LeaseLost);

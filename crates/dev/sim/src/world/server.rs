@@ -532,6 +532,7 @@ fn describe_op(op: &Op, state: &State) -> String {
         Op::ClearRelocation { replica } => format!("{} may move again", name(replica)),
         Op::SetMetadata { replica, metadata } => format!("{} has labels {:?}", name(replica), metadata.labels),
         Op::Transfer { replica, service, .. } => format!("{} moves to service {service}", name(replica)),
+        Op::SetMemberTasks { replica, tasks } => format!("{} has the tasks {tasks:?}", name(replica)),
         Op::Prepare { replica, preparation } => format!("{} prepared: {preparation:?}", name(replica)),
         Op::MarkWatched { replica } => format!("{} marked as watched", name(replica)),
         Op::EnableTraffic { replica } => format!("traffic enabled for {}", name(replica)),

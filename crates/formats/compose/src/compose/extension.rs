@@ -57,6 +57,7 @@ pub(crate) fn extend(service: &Cursor<'_>, service_name: &Name, spec: &mut Servi
     if let Some(at) = extension.get("disruption") {
         at.check_keys(keys::DISRUPTION);
         spec.placement.max_unavailable = at.read("max_unavailable", parsed);
+        spec.placement.disruption_group = at.read("group", parsed);
     }
     if let Some(at) = extension.get("balance") {
         at.check_keys(keys::BALANCE);

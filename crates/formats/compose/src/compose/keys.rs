@@ -607,7 +607,20 @@ pub(crate) const CRON: &[Key] = &[
     ("suspend", Supported),
 ];
 pub(crate) const CRON_HISTORY: &[Key] = &[("succeeded", Supported), ("failed", Supported)];
-pub(crate) const STATEFUL: &[Key] = &[("start", Supported), ("exclusive", Supported)];
+pub(crate) const STATEFUL: &[Key] = &[
+    ("start", Supported),
+    ("exclusive", Supported),
+    ("role", Supported),
+    ("can_stop", Supported),
+    ("switchover", Supported),
+    ("member_lost", Supported),
+];
+pub(crate) const ROLE_PROBE: &[Key] = &[
+    ("exec", Supported),
+    ("period", Supported),
+    ("timeout", Supported),
+    ("failure_threshold", Supported),
+];
 /// `x-gantry` of a network at the top level.
 pub(crate) const X_GANTRY_NETWORK: &[Key] = &[("policy", Supported)];
 /// `x-gantry` of a published port in its long form.
@@ -640,7 +653,7 @@ pub(crate) const BACKUP_KEEP: &[Key] = &[
     ("yearly", Supported),
 ];
 pub(crate) const STANDBY: &[Key] = &[("every", Supported), ("promote", Supported), ("max_age", Supported)];
-pub(crate) const DISRUPTION: &[Key] = &[("max_unavailable", Supported)];
+pub(crate) const DISRUPTION: &[Key] = &[("max_unavailable", Supported), ("group", Supported)];
 /// `x-gantry` at the top level.
 pub(crate) const X_GANTRY_TOP: &[Key] = &[
     ("placement", Supported),

@@ -1,6 +1,6 @@
 //! The probes of a container, and its `post_start` and `pre_stop` hooks.
 
-use gantry_model::spec::{ExecHook, Hook, Hooks, HttpGet, Probe, ProbeAction, Probes};
+use gantry_model::spec::{ExecHook, Hook, Hooks, HttpGet, Probe, ProbeAction, Probes, Replication};
 
 use super::process::{command_line, user};
 use super::scalar::{boolean, count, integer, non_empty_text, pairs, parsed, text};
@@ -36,15 +36,48 @@ fn probe(at: &Cursor<'_>) -> Option<Probe> {
             })
         })?,
     };
-    let default = Probe::with_defaults(action);
-    Some(Probe {
+    Some(with_timings(at, Probe::with_defaults(action)))
+}
+
+/// Reads the commands in `stateful`, if there are any.
+pub(crate) fn replication(at: &Cursor<'_>) -> Option<Box<Replication>> {
+    let replication = Replication {
+        role: at.read("role", role_probe),
+        can_stop: at.read("can_stop", required_command).unwrap_or_default(),
+        switchover: at.read("switchover", required_command).unwrap_or_default(),
+        member_lost: at.read("member_lost", required_command).unwrap_or_default(),
+    };
+    (replication != Replication::default()).then(|| Box::new(replication))
+}
+
+fn required_command(at: &Cursor<'_>) -> Option<Vec<String>> {
+    let words = command_line(at)?;
+    if words.is_empty() {
+        at.error_with("the command is empty", "name a program, or remove the key");
+    }
+    Some(words)
+}
+
+fn role_probe(at: &Cursor<'_>) -> Option<Probe> {
+    if !at.check_keys(keys::ROLE_PROBE) {
+        return None;
+    }
+    if at.get("exec").is_none() {
+        at.error_key("'exec' is missing", None);
+    }
+    let action = ProbeAction::Exec(at.read("exec", command_line)?);
+    Some(with_timings(at, Replication::role_probe(action)))
+}
+
+fn with_timings(at: &Cursor<'_>, default: Probe) -> Probe {
+    Probe {
         initial_delay: at.read("initial_delay", parsed).unwrap_or(default.initial_delay),
         period: at.read("period", parsed).unwrap_or(default.period),
         timeout: at.read("timeout", parsed).unwrap_or(default.timeout),
         success_threshold: at.read("success_threshold", count).unwrap_or(default.success_threshold),
         failure_threshold: at.read("failure_threshold", count).unwrap_or(default.failure_threshold),
         ..default
-    })
+    }
 }
 
 /// Returns the one of `keys` that the mapping has.

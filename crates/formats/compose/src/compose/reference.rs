@@ -139,6 +139,7 @@ const EXTENSION: &[Mapping] = mappings! {
     "Service.rollout.trial" => TRIAL,
     "Service.shared_volumes" => SHARED_VOLUME,
     "Service.stateful" => STATEFUL,
+    "Service.stateful.role" => ROLE_PROBE,
 };
 
 fn page_path(name: &str) -> PathBuf {

@@ -10,7 +10,7 @@ use gantry_model::spec::{
 };
 
 use super::scalar::{boolean, choice, count, integer, parsed, scalar, text, time_zone};
-use super::{autoscale, keys};
+use super::{autoscale, keys, probes};
 use crate::yaml::cursor::Cursor;
 
 /// The variable that holds each replica's zero-based index in an indexed job, as in Kubernetes.
@@ -33,6 +33,7 @@ pub(crate) fn extend(extension: &Cursor<'_>, spec: &mut ServiceSpec) {
     }
     if let Some(at) = extension.get("stateful") {
         spec.stateful = stateful(&at, spec);
+        spec.template.replication = probes::replication(&at);
     }
     if let Some(at) = extension.get("rollout") {
         rollout(&at, spec);

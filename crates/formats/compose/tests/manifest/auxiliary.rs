@@ -85,7 +85,7 @@ fn invalid_auxiliary_containers_are_rejected() {
         ),
         (
             "probes: {liveness: {tcp: {port: 80}, success_threshold: 2}}",
-            "x-gantry.probes.liveness.success_threshold: must be 1 for a startup or liveness probe",
+            "x-gantry.probes.liveness.success_threshold: must be 1, except in a readiness probe",
         ),
         (
             "init: {p: {image: p, probes: {startup: {tcp: {port: 80}}}}}",

@@ -10,7 +10,7 @@ use gantry_model::object::{RelocationCause, Replica, Service};
 use gantry_model::phase::Phase;
 use gantry_model::spec::{Amount, ServiceSpec, SharedBudget};
 use gantry_model::{DurationMs, ServiceId, Timestamp};
-use gantry_scheduler::{BudgetStatus, Disruption, Disruptions, PodBudget, PodRefusal, Stop, is_available};
+use gantry_scheduler::{BudgetStatus, Disruption, Disruptions, PodBudget, PodRefusal, Stop, StopRefusal, is_available};
 use gantry_state::{Key, Object, Op, State};
 use serde_json::{Value, json};
 
@@ -142,8 +142,11 @@ pub(crate) fn request_eviction(
     let state = write.state().clone();
     let Some(budget) = protecting_budget(&state, replica).map_err(EvictionError::Failed)? else {
         // A Compose service may have a budget of its own.
-        let granted = Disruptions::default().request_stop(&state, replica, Disruption::Eviction);
-        return granted.map_err(|refusal| EvictionError::Refused(refusal.to_string()));
+        return match Disruptions::default().request_stop(&state, replica, Disruption::Eviction) {
+            // Its budget allows the eviction, which is only a request to hand over.
+            Err(StopRefusal::Turn(_)) if replica.is_member() => Ok(Stop::forced(replica.id)),
+            granted => granted.map_err(|refusal| EvictionError::Refused(refusal.to_string())),
+        };
     };
     let key = ObjectKey::of(&budget);
     let pods = count_pods(&state, &budget);

@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 
 use gantry_kube_translate::workloads::pods::name_of;
 use gantry_model::object::Replica;
-use gantry_model::spec::{Amount, Mode, StartOrder, Stateful};
+use gantry_model::phase::ObservedContainer;
+use gantry_model::spec::{Amount, Mode, Replication, StartOrder, Stateful};
 use gantry_model::{MilliCpu, ReplicaId};
 use gantry_state::Object;
 
@@ -210,4 +211,35 @@ fn drains_preemption_evictions_and_the_status_agree() {
         outcomes.insert(allowed);
     }
     assert!(outcomes.len() > 2, "the seeds allow only {outcomes:?}");
+}
+
+#[test]
+fn the_eviction_of_a_member_obeys_its_budget_and_waits_for_its_handover() {
+    for (budget, expected) in [(0, Err(429)), (1, Ok(()))] {
+        let mut cluster = Cluster::with_nodes(2);
+        let applied = cluster.apply_edited_natively("db", |spec| {
+            spec.mode = Mode::Replicated { replicas: 2 };
+            spec.placement.max_unavailable = Some(Amount::Count(budget));
+            spec.stateful = Some(Stateful {
+                start: StartOrder::Parallel,
+                exclusive: false,
+            });
+            spec.template.replication = Some(Box::new(Replication {
+                can_stop: vec!["check".to_string()],
+                ..Replication::default()
+            }));
+        });
+        applied.expect("the service is valid");
+        let mut member = cluster.state().replicas().next().expect("it has replicas").clone();
+        *member.observed.containers = vec![ObservedContainer {
+            member: Some(Box::default()),
+            ..ObservedContainer::waiting(member.service_name.clone())
+        }];
+        cluster.store([Object::Replica(member.clone())]);
+        let pod = name_of(cluster.state(), &member);
+        assert_eq!(cluster.evict(&pod), expected);
+        let after = cluster.state().replica(member.id).expect("it exists");
+        assert!(after.is_active());
+        assert_eq!(after.handover().is_some(), expected.is_ok());
+    }
 }

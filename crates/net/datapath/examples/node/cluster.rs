@@ -81,6 +81,7 @@ pub fn service(number: u32, endpoints: u32, has_grown: bool) -> FrontendAssignme
         floating: None,
         trial_split: None,
         only_slot_address: None,
+        roles: None,
         stable_replicas: Vec::new(),
         demand: None,
         hosts: Vec::new(),

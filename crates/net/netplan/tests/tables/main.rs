@@ -103,6 +103,7 @@ fn service(id: u64, namespace: &str, text: &str, networks: &[&str]) -> FrontendA
         floating: None,
         trial_split: None,
         only_slot_address: None,
+        roles: None,
         stable_replicas: Vec::new(),
         demand: None,
         hosts: Vec::new(),

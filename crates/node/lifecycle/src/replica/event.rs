@@ -6,6 +6,7 @@ use gantry_model::{DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::container::{Attempt, ContainerAction, ContainerEvent, RecoveredContainer};
+use crate::membership::{MemberCommand, MemberEvent};
 use crate::policy::Member;
 
 /// An input to a replica's state machine.
@@ -40,6 +41,8 @@ pub enum Event {
     Shutdown,
     /// The result of an [`Action::Container`].
     Container(usize, ContainerEvent),
+    /// An input for a member of a replicated database. Any other replica ignores it.
+    Membership(MemberEvent),
     /// The result of [`Action::WatchPorts`].
     Listening {
         /// The attempt in the action.
@@ -83,6 +86,8 @@ pub enum Action {
     Save,
     /// Act on the container with this index in [`crate::Policy::members`].
     Container(usize, ContainerAction),
+    /// Run a command in the container with this index.
+    Membership(usize, MemberCommand),
     /// Wait until the replica listens on its ports or there is a new warning. Cancels the previous such action.
     WatchPorts(Attempt, ListenPhase),
     /// Wait for another listening port, which is a sign that a container's health check would now pass.

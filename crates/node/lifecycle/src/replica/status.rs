@@ -81,7 +81,10 @@ impl Machine {
         };
         let has_details =
             only.restarts() > 0 || only.has_just_exited() || !only.last_run().1.is_empty() || only.is_starting();
-        (member.policy.reports_details && has_details) || !self.sizes.is_empty() || only.child_oom_killed_at().is_some()
+        self.policy.replication.is_some()
+            || (member.policy.reports_details && has_details)
+            || !self.sizes.is_empty()
+            || only.child_oom_killed_at().is_some()
     }
 
     pub(super) fn has_ready_containers(&self) -> bool {
@@ -321,6 +324,11 @@ impl Machine {
             is_ephemeral: self.role(index) == Role::Ephemeral,
             resources: size.map(|size| Box::new(size.resources.cpu_and_memory())),
             resize_error: size.map_or("", |size| size.error.as_str()).into(),
+            member: self
+                .membership
+                .as_ref()
+                .filter(|_| self.first_main() == Some(index))
+                .map(|membership| Box::new(membership.status())),
         }
     }
 

@@ -25,6 +25,7 @@ pub fn replica(containers: Vec<ContainerPolicy>) -> Policy {
         policy,
     };
     Policy {
+        replication: None,
         members: containers.into_iter().enumerate().map(member).collect(),
         drain_timeout: DurationMs::ZERO,
         ports: BTreeSet::new(),
@@ -51,7 +52,7 @@ pub fn checked(index: usize, attempt: Attempt, kind: CheckKind, is_success: bool
     Event::Container(index, ContainerEvent::Checked { attempt, kind, result })
 }
 
-/// One letter per action: sAve, Prepare, Start, siGnal, Kill, proBe, Hooks, pOrts, Drain, reLease, reMove, Forget.
+/// One letter per action: sAve, Prepare, Start, siGnal, Kill, proBe, Hooks, pOrts, Drain, reLease, reMove, Forget, a member's Command.
 /// Reports and waits have none.
 pub fn letter(action: &Action) -> Option<char> {
     match action {
@@ -65,6 +66,7 @@ pub fn letter(action: &Action) -> Option<char> {
             Operation::Hooks(..) => Some('H'),
             Operation::Wait => None,
         },
+        Action::Membership(..) => Some('C'),
         Action::WatchPorts(..) => Some('O'),
         Action::Drain(_) => Some('D'),
         Action::Release => Some('L'),

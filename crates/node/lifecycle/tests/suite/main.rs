@@ -2,6 +2,7 @@
 
 mod behaviour;
 mod fixture;
+mod members;
 mod properties;
 mod replicas;
 mod table;

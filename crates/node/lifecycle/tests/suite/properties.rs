@@ -299,7 +299,7 @@ impl Checker {
             Action::Drain(_) => return Some(Event::Drained),
             Action::Release => return Some(Event::Released),
             Action::Remove => return Some(Event::Removed),
-            Action::Save | Action::Forget | Action::Report(_) => return None,
+            Action::Save | Action::Forget | Action::Report(_) | Action::Membership(..) => return None,
         };
         let at = self.now;
         let is_init = self.machine.policy().members[index].policy.role == Role::Init;

@@ -418,6 +418,10 @@ fn one_off_of(spec: &ServiceSpec, one_off: OneOff) -> ServiceSpec {
         network.ipv6_address = None;
         network.subnet = None;
     }
+    // It is no member, and must not take the name of one.
+    job.template.replication = None;
+    job.template.identity.naming = None;
+    job.placement.disruption_group = None;
     // Frontends select by these labels.
     job.template.labels.clear();
     // The other containers are services of their own, which must not run a second time.

@@ -193,6 +193,8 @@ impl<'a> Checker<'a> {
             readiness_gates: _,
             // Names and accounts are those of the namespace.
             identity: _,
+            // Its commands run as the container's own processes do.
+            replication: _,
         } = template;
         // A shared volume starts empty and belongs to one replica. References are resolved within the namespace.
         for SharedVolume {
@@ -347,6 +349,7 @@ impl<'a> Checker<'a> {
             volumes: _,
             image_volumes: _,
             max_unavailable: _,
+            disruption_group: _,
             alternatives: _,
             label_spread: _,
             never_preempts: _,

@@ -217,11 +217,13 @@ fn fit_cluster_version(state: &State, object: &str, spec: &mut ServiceSpec) -> R
         RolloutEngine::Batches(config) => !config.trial.is_default(),
         RolloutEngine::Window(limits) => limits.obeys_trial,
     };
-    if asks_for_trial(&spec.update) || asks_for_trial(&spec.rollback) {
-        let reason = format!(
-            "the settings of a trial require cluster version {}",
-            ClusterVersion::TRIALS
-        );
+    let has_trial = asks_for_trial(&spec.update) || asks_for_trial(&spec.rollback);
+    if has_trial || spec.takes_turns() {
+        let settings = match has_trial {
+            true => "the settings of a trial",
+            false => "roles, handovers and disruption groups",
+        };
+        let reason = format!("{settings} require cluster version {}", ClusterVersion::TRIALS);
         return Err(
             ApiError::invalid(object, reason).hint("finish the upgrade of the cluster, or remove these settings")
         );

@@ -17,7 +17,9 @@ impl Checker {
         let found = self.state.frontend(frontend);
         let Some((Backend::Selector(selector), namespace)) = found.map(|found| (found.backend, found.namespace)) else {
             let ready = self.state.replicas_of(frontend).filter(|replica| replica.is_endpoint());
-            return ready.map(|replica| replica.id).collect();
+            let is_served =
+                |replica: &&Replica| replica.observed.member().is_none() || self.database.primary() == Some(replica.id);
+            return ready.filter(is_served).map(|replica| replica.id).collect();
         };
         let selector = LabelSelector::from_map(selector);
         let is_selected = |replica: &&Replica| {

@@ -96,7 +96,7 @@ impl Checker {
     }
 
     /// Returns whether the node has been ready continuously since the given entry.
-    fn was_ready_since(&self, node: NodeId, since: usize) -> bool {
+    pub(super) fn was_ready_since(&self, node: NodeId, since: usize) -> bool {
         let ready = self
             .state
             .node(node)

@@ -23,6 +23,7 @@ mod pods;
 mod pool;
 mod rate_limit;
 mod relief;
+mod roles;
 mod scale;
 mod sleep;
 mod surge;
@@ -97,6 +98,7 @@ pub struct Checker {
     placed_by: BTreeMap<ReplicaId, usize>,
     /// Replicas without a lease that had ended, and whose earlier record the rollback of a disk has brought back.
     revived: BTreeSet<ReplicaId>,
+    pub(crate) database: roles::Database,
     writes: data::Writes,
     pods: pods::Pods,
     jobs: jobs::Histories,
@@ -153,6 +155,9 @@ impl Checker {
                 (Some(Object::Replica(before)), Some(Object::Replica(after))) => {
                     self.replica_changed(now, index, before, after, nodes);
                     self.pod_changed(now, before, after);
+                    if after.observed.member().is_some() {
+                        self.member_changed(now, index, before, after, nodes);
+                    }
                     touched.insert(after.service);
                 }
                 (before, Some(Object::Service(service))) => {

@@ -108,6 +108,7 @@ impl World {
         match action {
             Action::Save => self.wait_current(node, id, short, WorkerEvent::Saved),
             Action::Container(index, action) => self.begin_container_action(node, (id, index), action),
+            Action::Membership(_, command) => self.run_member_command(node, id, &command),
             Action::WatchPorts(attempt, _) => {
                 let listening = LifecycleEvent::Listening { attempt, warning: None };
                 self.wait_background(node, id, short, WorkerEvent::Lifecycle(listening));

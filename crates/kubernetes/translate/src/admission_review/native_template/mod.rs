@@ -86,6 +86,7 @@ fn add_replica(template: &mut Value, replica: &ReplicaTemplate) {
         runtime,
         resources,
         drain_timeout,
+        replication,
         // In the view, apart from the confidential ones.
         labels: _,
     } = replica;
@@ -122,7 +123,7 @@ fn add_replica(template: &mut Value, replica: &ReplicaTemplate) {
         template.set("spec.hostUsers", false);
     }
     add_identity(template, identity);
-    annotations::add(template, &[], &settings! { drain_timeout });
+    annotations::add(template, &[], &settings! { drain_timeout replication });
 }
 
 fn add_identity(template: &mut Value, identity: &Identity) {

@@ -46,6 +46,7 @@ pub(super) fn add(pod: &mut Value, placement: &Placement) {
         slot_offset,
         ignores_cordon,
         max_unavailable,
+        disruption_group,
         shared_budgets,
         // The server derives these from the images and claims.
         image_volumes: _,
@@ -85,7 +86,8 @@ pub(super) fn add(pod: &mut Value, placement: &Placement) {
     // Only a pod has a priority, not its template.
     let settings = settings! {
         constraints alternatives affinities priority priority_class never_preempts names_other_namespaces gang
-        max_replicas_per_node strategy volumes rebalance safe_to_move slot_offset ignores_cordon max_unavailable shared_budgets
+        max_replicas_per_node strategy volumes rebalance safe_to_move slot_offset ignores_cordon max_unavailable disruption_group
+        shared_budgets
     };
     annotations::add(pod, &["placement"], &settings);
 }

@@ -65,7 +65,10 @@ pub(super) fn stop(
     if replica.desired > Desired::Run || service.deleting {
         return Ok(());
     }
-    let op = if options.is_eviction && !is_orphan(service) && should_relocate(&state, service, replica) {
+    // The reconciler replaces a member after its turn and its handover.
+    let relocates = (replica.is_member() && replica.is_active())
+        || (!is_orphan(service) && should_relocate(&state, service, replica));
+    let op = if options.is_eviction && relocates {
         Op::relocate(
             replica.id,
             RelocationRequest::new(RelocationCause::Eviction, "its pod was evicted"),

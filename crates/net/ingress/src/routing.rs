@@ -220,7 +220,7 @@ impl Routing {
     }
 
     fn queue_of(&self, frontend: &FrontendAssignment) -> Option<Arc<Queue>> {
-        frontend.demand.is_some().then(|| self.demand.queue(frontend.id))
+        frontend.queue_policy().map(|_| self.demand.queue(frontend.id))
     }
 
     fn new_pool(&self, destination: &Destination) -> Option<Pool> {
@@ -258,7 +258,7 @@ impl Routing {
             has_port: true,
             upstreams: own.collect(),
             queue,
-            policy: frontend.demand.as_deref().copied().unwrap_or_default(),
+            policy: frontend.queue_policy().unwrap_or_default(),
             endpoints: frontend.endpoints.len() + split.map_or(0, |split| split.held.len()),
             share: split.and_then(|split| Share::of(split, &self.trials)),
             ..Pool::default()

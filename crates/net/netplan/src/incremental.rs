@@ -296,6 +296,7 @@ fn updated_services<'a>(
             hosts: new.hosts.clone(),
             demand: new.demand.clone(),
             stable_replicas: new.stable_replicas.clone(),
+            roles: new.roles.clone(),
             ..FrontendAssignment::clone(old)
         };
         // A host-mode port belongs to whichever service has a local replica.

@@ -35,7 +35,8 @@ pub(crate) fn address_on(replica: StableReplica, network: &ServiceNetwork) -> Op
     replica.slot_address.or(network.vip)
 }
 
-/// Returns the address that the name of a stateful service with one slot resolves to. Only the virtual IP can wake a service.
+/// Returns the address that the name of a stateful service with one slot resolves to. Only the virtual IP can wake a service, or wait
+/// for its primary.
 pub(crate) fn only_slot(service: &FrontendAssignment) -> Option<Ipv4Addr> {
     service.only_slot_address.filter(|_| !demand::may_hold(service))
 }
@@ -46,6 +47,7 @@ pub(crate) fn targets(service: &FrontendAssignment, slot_address: Option<Ipv4Add
     let holders = replicas.filter(|replica| replica.slot_address == slot_address && !replica.is_held);
     let holders: BTreeSet<Ipv4Addr> = holders.map(|replica| replica.address).collect();
     let ready = service.endpoints.iter().map(|endpoint| endpoint.address);
+    let ready = ready.chain(service.standby_addresses());
     let mut targets: BTreeSet<Ipv4Addr> = ready.filter(|address| holders.contains(address)).collect();
     if targets.is_empty() {
         // These are neither stopping nor on a lost node.

@@ -7,6 +7,9 @@
 //! reverse records. A client sees the names on its own service's networks; clients that are not local replicas see none. An attached
 //! standalone container resolves by its name. The pod network has other names; see `cluster_domain.rs`.
 //!
+//! If a service has roles, its own names lead to the primary, `standby.<service>` resolves to the ready standbys, and `tasks.<service>`
+//! to both.
+//!
 //! The names of a replica resolve to its [stable address](gantry_model::stable_address), if it has one.
 //!
 //! **Invariant:** names are stored in lower case and without a trailing dot.
@@ -139,7 +142,7 @@ pub struct ZoneService {
     pub network: String,
     /// Whether it stands for a standalone container, whose namespace is only that of its network.
     pub is_standalone: bool,
-    /// Its replicas on that network that are not ready.
+    /// Its replicas on that network that are not ready, or are standbys.
     pub unready: Vec<ZoneReplica>,
     /// Its ready replicas on that network.
     pub replicas: Vec<ZoneReplica>,
@@ -243,6 +246,11 @@ impl ZoneService {
         } else {
             ready
         }
+    }
+
+    /// Returns whether `name` is its own with the namespace, as `tasks.shop` is for a service called `tasks`.
+    fn is_named(&self, name: &str) -> bool {
+        name.eq_ignore_ascii_case(&format!("{}.{}", self.name, self.namespace))
     }
 
     /// Returns a name such as `web.3.shop`.
@@ -448,8 +456,29 @@ impl Zone {
         for name in names {
             self.add_name(&named, name, &resolved);
         }
+        self.add_replica_lists(service, &named, &own, endpoints);
+    }
+
+    /// Adds the names that list ready replicas, below each of the service's `own` names.
+    fn add_replica_lists(
+        &mut self,
+        service: &FrontendAssignment,
+        named: &Arc<ZoneService>,
+        own: &[String],
+        mut ready: Arc<[Ipv4Addr]>,
+    ) {
+        if service.roles.is_some() {
+            let listed: BTreeSet<Ipv4Addr> = service.standby_addresses().collect();
+            let others = named.unready.iter().map(|replica| replica.address);
+            let standbys: Arc<[Ipv4Addr]> = others.filter(|address| listed.contains(address)).collect();
+            for name in own {
+                self.add_name(named, format!("standby.{name}"), &standbys);
+            }
+            let both: BTreeSet<Ipv4Addr> = ready.iter().chain(standbys.iter()).copied().collect();
+            ready = both.into_iter().collect();
+        }
         for name in own {
-            self.add_name(&named, format!("tasks.{name}"), &endpoints);
+            self.add_name(named, format!("tasks.{name}"), &ready);
         }
     }
 
@@ -653,12 +682,19 @@ impl Zone {
             spec.protocol == protocol && (named || spec.target.to_string() == port)
         };
         let mut srv_targets = BTreeSet::new();
-        for zone_entry in self.zone_entries(client, labels.next()?)? {
+        let owner = labels.next()?;
+        let is_list = owner.starts_with("standby.") || owner.starts_with("tasks.");
+        for zone_entry in self.zone_entries(client, owner)? {
             let service = &zone_entry.service;
             let targets: BTreeSet<u16> = service.ports.iter().filter(is_match).map(|port| port.target).collect();
+            let is_listed = |replica: &&ZoneReplica| zone_entry.addresses.binary_search(&replica.address).is_ok();
+            let replicas: Vec<&ZoneReplica> = match is_list && !service.is_named(owner) {
+                true => service.all_replicas().filter(is_listed).collect(),
+                false => service.replicas.iter().collect(),
+            };
             let pairs = targets
                 .iter()
-                .flat_map(|port| service.replicas.iter().map(move |replica| (*port, replica)));
+                .flat_map(|port| replicas.iter().map(move |replica| (*port, replica)));
             srv_targets.extend(pairs.map(|(port, replica)| SrvTarget {
                 name: service.replica_name(replica.slot),
                 address: service.public_address(replica.address),

@@ -279,7 +279,7 @@ impl Shared {
             id,
             attempt,
             bytes,
-            is_counted: client != ClientKind::Own,
+            is_counted: policy.counts_connections && client != ClientKind::Own,
         };
         let offered = state.held.offer(frontend, &policy, packet, System.monotonic());
         if offered.is_new {

@@ -5,6 +5,8 @@
 //! netfilter queue. Once `db` has an endpoint, the agent makes the kernel repeat the translation, and the packet continues as if it had
 //! just arrived. Without an agent the packet is dropped, and its client retransmits.
 //!
+//! A frontend with roles holds connections in the same way while it has no primary.
+//!
 //! **Invariant:** falling asleep and waking up change only map elements. The endpoints of a sleeping frontend stay targets, so their
 //! connections are not touched.
 //! **Invariant:** [`DemandPlan::frontend_woken_by`] decides only who may wake a service. Who may connect is up to the packet rules.
@@ -96,7 +98,7 @@ pub enum ClientKind {
 
 impl DemandPlan {
     pub(crate) fn new(network: &NodeNetwork, entrances: [Entrances; 2]) -> Self {
-        let has_policy = network.services.values().any(|service| service.demand.is_some());
+        let has_policy = network.services.values().any(|service| service.queue_policy().is_some());
         Self {
             network: has_policy.then(|| Arc::new(network.clone())),
             entrances: Arc::new(entrances),
@@ -113,7 +115,7 @@ impl DemandPlan {
     #[must_use]
     pub fn holding(&self, frontend: ServiceId) -> Option<DemandPolicy> {
         let frontend = self.network.as_ref()?.services.get(&frontend)?;
-        frontend.demand.as_deref().copied().filter(|_| holds(frontend))
+        frontend.queue_policy().filter(|_| holds(frontend))
     }
 
     /// Returns the frontend that holds a connection, with its policy and the kind of the client.
@@ -219,13 +221,13 @@ pub fn as_ipv4(address: IpAddr) -> Option<Ipv4Addr> {
 
 /// Returns whether new connections to a frontend wait.
 pub(crate) fn holds(frontend: &FrontendAssignment) -> bool {
-    let policy = frontend.demand.as_ref();
+    let policy = frontend.queue_policy();
     policy.is_some_and(|policy| policy.holds(!frontend.endpoints.is_empty()))
 }
 
 /// Returns whether they would if it had no endpoint.
 pub(crate) fn may_hold(frontend: &FrontendAssignment) -> bool {
-    frontend.demand.as_ref().is_some_and(|policy| policy.holds(false))
+    frontend.queue_policy().is_some_and(|policy| policy.holds(false))
 }
 
 fn counts(frontend: &FrontendAssignment) -> bool {
@@ -234,7 +236,7 @@ fn counts(frontend: &FrontendAssignment) -> bool {
 
 /// Returns whether two versions of a frontend need the same chains and sets of this module.
 pub(crate) fn needs_same_chains(old: &FrontendAssignment, new: &FrontendAssignment) -> bool {
-    old.demand.is_some() == new.demand.is_some() && may_hold(old) == may_hold(new) && counts(old) == counts(new)
+    old.queue_policy().is_some() == new.queue_policy().is_some() && may_hold(old) == may_hold(new) && counts(old) == counts(new)
 }
 
 /// Adds the chains and sets of this module. A node whose frontends have no use for them gets only empty chains.

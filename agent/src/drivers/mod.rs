@@ -20,6 +20,7 @@ pub(crate) mod service_network;
 mod user_ids;
 pub(crate) mod volumes;
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
@@ -447,6 +448,11 @@ pub trait Network: Send + Sync + 'static {
 
     /// Waits until the kernel state may have been changed externally.
     async fn wait_for_drift(&self) -> Drift;
+
+    /// Waits until the subnets of the nodes that do not answer differ from `known`, and returns them.
+    async fn wait_for_silent_peers(&self, _known: &BTreeSet<Ipv4Net>) -> BTreeSet<Ipv4Net> {
+        std::future::pending().await
+    }
 
     /// Applies the plan, and restores whatever differs from it in the given kinds of state.
     async fn repair(&self, plan: Arc<Plan>, drift: Drift) -> Result<(), ApiError>;

@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** a plan counts as applied, and its replicas are attached, only once its names are served.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -118,6 +119,10 @@ impl Network for ServiceNetwork {
 
     async fn wait_for_drift(&self) -> Drift {
         self.datapath.wait_for_drift().await
+    }
+
+    async fn wait_for_silent_peers(&self, known: &BTreeSet<Ipv4Net>) -> BTreeSet<Ipv4Net> {
+        self.datapath.wait_for_silent_peers(known).await
     }
 
     async fn repair(&self, plan: Arc<Plan>, drift: Drift) -> Result<(), ApiError> {

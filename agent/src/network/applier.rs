@@ -3,6 +3,7 @@
 //! **Invariant:** a set is acknowledged only after its network configuration is in effect, and the connections that the node
 //! had sent to the endpoints that it removes have arrived.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
@@ -10,6 +11,7 @@ use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
 use gantry_datapath::Drift;
 use gantry_env::{Backoff, System};
+use gantry_model::net::Ipv4Net;
 use gantry_model::{DurationMs, Timestamp};
 use gantry_netplan::{NodeNetwork, Plan};
 use tokio::sync::watch;
@@ -66,11 +68,14 @@ pub(crate) struct Datapath {
     host_ports: HostPorts,
     check_host_at: Timestamp,
     health_checks: HealthChecks,
+    /// The subnets of the nodes that do not answer.
+    silent_peers: BTreeSet<Ipv4Net>,
 }
 
 enum Wake {
     Work(Work),
     Settled(SetNumber),
+    SilentPeers(BTreeSet<Ipv4Net>),
     CheckHost,
     IngressExited,
     Closed,
@@ -110,6 +115,7 @@ impl Datapath {
             host_ports: HostPorts::default(),
             check_host_at: now.after(HOST_PORTS_POLL_INTERVAL),
             health_checks: HealthChecks::default(),
+            silent_peers: BTreeSet::new(),
         }
     }
 
@@ -126,6 +132,10 @@ impl Datapath {
                 Wake::Work(work) => self.apply(work).await,
                 Wake::Settled(set) => {
                     self.applied.send_replace(set);
+                }
+                Wake::SilentPeers(subnets) => {
+                    self.silent_peers = subnets;
+                    self.apply(Work::Change).await;
                 }
                 Wake::CheckHost => self.check_host().await,
                 Wake::IngressExited => self.schedule_ingress_restart(),
@@ -156,6 +166,7 @@ impl Datapath {
             () = clock.sleep_until(Some(self.check_host_at)) => Wake::CheckHost,
             // A failing update causes events itself, which must not shorten its backoff.
             drift = drifted, if self.retry.failures() == 0 => Wake::Work(Work::Repair(drift)),
+            subnets = network.wait_for_silent_peers(&self.silent_peers) => Wake::SilentPeers(subnets),
             () = self.shared.ingress.wait_for_exit() => Wake::IngressExited,
         }
     }
@@ -183,6 +194,9 @@ impl Datapath {
         let mut desired = self.desired.borrow_and_update().clone();
         if let Some(network) = &mut desired.network {
             *network = self.host_ports.complete(&self.shared, network).await;
+            if network.silent_peers != self.silent_peers {
+                Arc::make_mut(network).silent_peers.clone_from(&self.silent_peers);
+            }
         }
         let plan = desired.network.as_ref().map(|network| self.plan(network));
         let network = &self.shared.drivers.network;

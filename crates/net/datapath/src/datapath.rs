@@ -20,6 +20,7 @@ use gantry_netplan::{
 };
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, RwLock, watch};
+use tokio::task::JoinSet;
 
 use crate::config::Config;
 use crate::conntrack::{self, RemovedEndpoints};
@@ -40,7 +41,7 @@ use crate::tcp_endpoints::TcpEndpoints;
 use crate::tunnel::{DegradedPath, Tunnels};
 use crate::udp_endpoints::UdpEndpoints;
 use crate::watch::{Drift, DriftKind, DriftWatcher};
-use crate::{ConnectionCounters, NetworkError, flows, nft, nft_netlink};
+use crate::{ConnectionCounters, NetworkError, flows, nft, nft_netlink, silence};
 
 /// The result of applying a plan.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -88,6 +89,9 @@ pub struct NodeDatapath {
     spare_namespaces: SpareNamespaces,
     /// The last plan that was applied. Unlike `applied`, it can be read during the next apply.
     last_plan: watch::Sender<Option<Arc<Plan>>>,
+    silent_peers: watch::Receiver<BTreeSet<Ipv4Net>>,
+    /// The tasks that follow the plans, which are aborted on drop.
+    _tasks: JoinSet<()>,
     /// Write-locked while all replica links are checked, so that none is partially created.
     replicas: RwLock<()>,
     /// The replicas that were attached before a plan had them, and may thus lack addresses.
@@ -121,6 +125,11 @@ impl NodeDatapath {
         let filter = LinkFilter::new(&names, SERVICE_PROTOCOL.into());
         let watch = DriftWatcher::start(tables, filter, Arc::clone(&netfilter), poll_legacy)?;
         let firewall = Firewall::new(&names.table);
+        let (last_plan, plans) = watch::channel(None);
+        let (silent, silent_peers) = watch::channel(BTreeSet::new());
+        let counters = ConnectionCounters::new(Arc::clone(&netfilter), flows::table(&names.table));
+        let mut tasks = JoinSet::new();
+        tasks.spawn(silence::monitor(plans, counters, silent));
         Ok(Self {
             links: Links::open(&Handle::current())?,
             applied: Mutex::new(None),
@@ -137,7 +146,9 @@ impl NodeDatapath {
             tunnels: Tunnels::start(&names, watch.link_notifier()),
             watch,
             netfilter,
-            last_plan: watch::Sender::new(None),
+            last_plan,
+            silent_peers,
+            _tasks: tasks,
             replicas: RwLock::new(()),
             unplanned: Mutex::default(),
             names,
@@ -190,6 +201,17 @@ impl NodeDatapath {
     /// Returns the counters of the connections that this node has passed to replicas.
     pub fn connection_counters(&self) -> ConnectionCounters {
         ConnectionCounters::new(Arc::clone(&self.netfilter), flows::table(&self.names.table))
+    }
+
+    /// Waits until the nodes that do not answer differ from `known`, and returns their subnets for the next plan. Cancel-safe.
+    pub async fn wait_for_silent_peers(&self, known: &BTreeSet<Ipv4Net>) -> BTreeSet<Ipv4Net> {
+        let mut silent = self.silent_peers.clone();
+        let changed = silent.wait_for(|silent| silent != known).await.map(|silent| silent.clone());
+        match changed {
+            Ok(silent) => silent,
+            // The runtime is shutting down.
+            Err(_) => std::future::pending().await,
+        }
     }
 
     /// Returns the measurement of the connections to the frontends that have a demand policy.
@@ -425,6 +447,12 @@ impl NodeDatapath {
         conntrack::delete_stale(&self.netfilter, change.stale_flows.clone()).await?;
         if !change.endpoints_removed.is_empty() {
             self.clean_conntrack(plan, &change.endpoints_removed).await?;
+        }
+        // The replicas of a silent node remain targets of their slots' addresses, so they are not all among the removed endpoints.
+        let silenced: Vec<Ipv4Net> = plan.silent_peers.difference(&before.plan.silent_peers).copied().collect();
+        if !silenced.is_empty() {
+            let removed = RemovedEndpoints::AllExcept(silenced, BTreeSet::new());
+            self.conntrack_cleaner.schedule(&self.netfilter, Arc::new(removed));
         }
         Ok(Report {
             changed: !change.is_empty(),

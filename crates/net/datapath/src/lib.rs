@@ -49,6 +49,7 @@ mod reachability;
 mod repair_backoff;
 mod routes;
 mod set_counters;
+mod silence;
 mod sockets;
 mod spare_namespaces;
 mod stable_addresses;

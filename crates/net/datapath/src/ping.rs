@@ -9,6 +9,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
 use gantry_env::{Env, System};
+use gantry_model::net::Ipv4Net;
 use gantry_netplan::{PLAIN_QUERY_ID, TunnelEnd};
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockProtocol, SockType, SockaddrIn, bind, setsockopt, socket, sockopt,
@@ -27,6 +28,10 @@ const TUNNEL_ID: Identifier = *b"gt";
 const DIRECT_ID: Identifier = *b"gs";
 /// Echo identifier of probes through a WireGuard link.
 const ENCRYPTED_ID: Identifier = *b"gw";
+/// Echo identifier of the probes that tell whether a node is silent.
+const SILENCE_ID: Identifier = *b"gq";
+/// How many requests a silent node has left unanswered within [`REPLY_TIMEOUT`].
+const SILENCE_ROUNDS: u32 = 5;
 
 /// Size of the IPv4 header without options that the kernel prepends to a request.
 const HEADER_BYTES: u32 = 20;
@@ -62,6 +67,36 @@ pub(crate) async fn plain_query(own: Option<Ipv4Addr>, ends: &BTreeSet<TunnelEnd
     along_routes(own, PLAIN_QUERY_ID, ends).await
 }
 
+/// Returns those of the nodes with these subnets that do not reply to the gateway address `own`, over the path of replica traffic.
+///
+/// It counts rounds instead of watching the clock, so that a pause of this process does not make a node silent.
+pub(crate) async fn silent(own: Ipv4Addr, subnets: impl IntoIterator<Item = Ipv4Net>) -> io::Result<BTreeSet<Ipv4Net>> {
+    let gateways = subnets.into_iter().filter_map(|subnet| Some((subnet.address(1)?, subnet)));
+    let mut pending: BTreeMap<Ipv4Addr, Ipv4Net> = gateways.collect();
+    if pending.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let socket = UdpSocket::from_std(std::net::UdpSocket::from(open_at(own)?))?;
+    let mut buffer = [0; 128];
+    for _ in 0..SILENCE_ROUNDS {
+        let round = async {
+            for gateway in pending.keys() {
+                // A failed send counts as no reply.
+                let _ = socket.send_to(&echo_request(SILENCE_ID), SocketAddr::from((*gateway, 0))).await;
+            }
+            while !pending.is_empty() {
+                let length = socket.recv(&mut buffer).await?;
+                if let Some(gateway) = parse_reply(SILENCE_ID, &buffer[..length]) {
+                    pending.remove(&gateway);
+                }
+            }
+            io::Result::Ok(())
+        };
+        timeout(REPLY_TIMEOUT / SILENCE_ROUNDS, round).await.unwrap_or(Ok(()))?;
+    }
+    Ok(pending.into_values().collect())
+}
+
 async fn along_routes(
     own: Option<Ipv4Addr>,
     identifier: Identifier,
@@ -70,10 +105,7 @@ async fn along_routes(
     let Some(own) = own.filter(|_| !ends.is_empty()) else {
         return Ok(BTreeSet::new());
     };
-    let socket = open()?;
-    let [a, b, c, d] = own.octets();
-    bind(socket.as_raw_fd(), &SockaddrIn::new(a, b, c, d, 0))?;
-    probe(socket, identifier, ends, |_| 0).await
+    probe(open_at(own)?, identifier, ends, |_| 0).await
 }
 
 /// Probes each gateway with packets of the given sizes, over the path that replica traffic takes. Returns the largest
@@ -82,9 +114,7 @@ pub(crate) async fn largest_sizes(
     own: Ipv4Addr,
     sizes: &BTreeMap<Ipv4Addr, BTreeSet<u32>>,
 ) -> io::Result<BTreeMap<Ipv4Addr, u32>> {
-    let socket = open()?;
-    let [a, b, c, d] = own.octets();
-    bind(socket.as_raw_fd(), &SockaddrIn::new(a, b, c, d, 0))?;
+    let socket = open_at(own)?;
     gantry_sys::socket::enable_pmtu_probe(&socket)?;
     // Fails in a user namespace, where the default buffer sizes have to suffice.
     let _ = setsockopt(&socket, sockopt::RcvBufForce, &SOCKET_BUFFER_BYTES);
@@ -125,6 +155,13 @@ pub(crate) async fn largest_sizes(
 fn open() -> io::Result<OwnedFd> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     Ok(socket(AddressFamily::Inet, SockType::Raw, flags, SockProtocol::Icmp)?)
+}
+
+fn open_at(own: Ipv4Addr) -> io::Result<OwnedFd> {
+    let socket = open()?;
+    let [a, b, c, d] = own.octets();
+    bind(socket.as_raw_fd(), &SockaddrIn::new(a, b, c, d, 0))?;
+    Ok(socket)
 }
 
 async fn probe(

@@ -172,6 +172,7 @@ impl NodeNetwork {
             key_epoch,
             zone,
             peers,
+            silent_peers,
             services: _,
             replicas: _,
             transitional,
@@ -194,6 +195,7 @@ impl NodeNetwork {
             && *transitional == other.transitional
             && *held_ports == other.held_ports
             && *peers == other.peers
+            && *silent_peers == other.silent_peers
             && *host == other.host
     }
 
@@ -213,6 +215,7 @@ impl NodeNetwork {
             peers: peers.map(|(id, peer)| (*id, peer.clone())).collect(),
             replicas: replicas.map(|(id, replica)| (*id, replica.clone())).collect(),
             services,
+            silent_peers: self.silent_peers.clone(),
             transitional: self.transitional.clone(),
             held_ports: self.held_ports.clone(),
             attached: self.attached.clone(),

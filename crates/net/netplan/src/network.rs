@@ -48,6 +48,8 @@ pub struct NodeNetwork {
     pub zone: Option<String>,
     /// The other nodes.
     pub peers: OrdMap<NodeId, Peer>,
+    /// The subnets of the peers that do not answer this node. Their replicas get new connections only if there are no others.
+    pub silent_peers: BTreeSet<Ipv4Net>,
     /// Services this node can route to.
     pub services: OrdMap<ServiceId, Arc<FrontendAssignment>>,
     /// Local replicas and attached standalone containers.
@@ -159,6 +161,7 @@ impl NodeNetwork {
             key_epoch: node.key_epoch,
             zone: node.labels.get(LABEL_ZONE).cloned(),
             peers: OrdMap::new(),
+            silent_peers: BTreeSet::new(),
             services: OrdMap::new(),
             replicas: OrdMap::new(),
             transitional: BTreeMap::new(),

@@ -32,6 +32,8 @@ pub struct Plan {
     pub replica_pools: Vec<Ipv4Net>,
     /// The subnets of the other nodes, with their next hops.
     pub routes: BTreeMap<Ipv4Net, IpAddr>,
+    /// Those of the subnets that the load balancer avoids.
+    pub silent_peers: BTreeSet<Ipv4Net>,
     /// The node's address families.
     pub families: AddressFamilies,
     /// WireGuard keys for those subnets, where available.
@@ -134,6 +136,7 @@ impl NodeNetwork {
             service_pools: self.service_pools.clone(),
             vip_ranges: self.vip_ranges(),
             replica_pools: self.replica_pools.clone(),
+            silent_peers: self.silent_peers.clone(),
             families: self.host.families,
             keys: self.keys(&routes),
             kernel_wireguard: self
@@ -222,6 +225,21 @@ impl Plan {
     #[must_use]
     pub fn has_ipv6(&self) -> bool {
         !self.ruleset_ipv6.chains.is_empty()
+    }
+
+    /// Returns the subnet of the other node that has an address.
+    #[must_use]
+    pub fn peer_of(&self, address: Ipv4Addr) -> Option<Ipv4Net> {
+        let (subnet, _) = self.routes.range(..=Ipv4Net::new(address, 32)).next_back()?;
+        subnet.contains(address).then_some(*subnet)
+    }
+
+    /// Returns whether the load balancer chooses between a replica on another node and any other.
+    #[must_use]
+    pub fn has_remote_choice(&self) -> bool {
+        let is_remote = |target: &Ipv4Addr| !self.gateway.subnet.contains(*target);
+        let mut entries = self.ruleset.lb_table.iter();
+        entries.any(|(_, entry)| entry.targets.len() > 1 && entry.targets.iter().any(is_remote))
     }
 
     /// Returns whether the rules remember the endpoints of clients.

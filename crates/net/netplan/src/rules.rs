@@ -78,6 +78,7 @@ pub(crate) struct Rules {
     subnet: Ipv4Net,
     /// The subnets of the nodes in this node's zone.
     zone: BTreeSet<Ipv4Net>,
+    silent_peers: BTreeSet<Ipv4Net>,
     /// The service that has claimed each port so far.
     owners: BTreeMap<Key, String>,
 }
@@ -101,6 +102,7 @@ impl Rules {
             vip_ranges: network.vip_ranges(),
             subnet: network.subnet,
             zone: zone(network),
+            silent_peers: network.silent_peers.clone(),
             owners: BTreeMap::new(),
         };
         for replica in network.replicas.values() {
@@ -203,7 +205,7 @@ impl Rules {
             if service.vip_ports.is_empty() {
                 let mut entry = LbEntry {
                     sticky,
-                    targets: self.prefer_local(service, targets),
+                    targets: self.preferred(service, targets),
                     port: None,
                     port_overrides: BTreeMap::new(),
                     own_chain: None,
@@ -298,7 +300,7 @@ impl Rules {
         if ports.is_empty() {
             return;
         }
-        let targets = self.prefer_local(service, ports.keys().copied().collect());
+        let targets = self.preferred(service, ports.keys().copied().collect());
         ports.retain(|_, port| *port != mapping.target);
         let mut entry = LbEntry {
             sticky: service.balance.sticky,
@@ -400,7 +402,7 @@ impl Rules {
             return;
         }
         let sticky = service.balance.sticky;
-        let to = self.prefer_local(service, to);
+        let to = self.preferred(service, to);
         targets.retain(|_, target| *target != port.target);
         let mut entry = LbEntry {
             sticky,
@@ -416,17 +418,19 @@ impl Rules {
         self.add_entrance(service, key, entrance);
     }
 
-    /// Narrows the targets to this node or its zone, if the service prefers that and such targets exist.
-    fn prefer_local(&self, service: &FrontendAssignment, to: Vec<Ipv4Addr>) -> Vec<Ipv4Addr> {
+    /// Narrows the targets to the nodes that answer, and then to this node or its zone if the service prefers that. A step that would
+    /// leave no target is skipped.
+    fn preferred(&self, service: &FrontendAssignment, mut to: Vec<Ipv4Addr>) -> Vec<Ipv4Addr> {
+        let answers = |address: &Ipv4Addr| !is_within(&self.silent_peers, *address);
+        if to.iter().any(answers) {
+            to.retain(answers);
+        }
         let among = |is_near: &dyn Fn(Ipv4Addr) -> bool| -> Option<Vec<Ipv4Addr>> {
             let prefer_local: Vec<Ipv4Addr> = to.iter().copied().filter(|address| is_near(*address)).collect();
             (!prefer_local.is_empty()).then_some(prefer_local)
         };
         let is_here = |address| self.subnet.contains(address);
-        let is_in_zone = |address: Ipv4Addr| {
-            let preceding = self.zone.range(..=Ipv4Net::new(address, 32)).next_back();
-            preceding.is_some_and(|subnet| subnet.contains(address))
-        };
+        let is_in_zone = |address| is_within(&self.zone, address);
         let here = service.balance.near.then(|| among(&is_here)).flatten();
         let prefer_local = here.or_else(|| service.balance.near_zone.then(|| among(&is_in_zone)).flatten());
         prefer_local.unwrap_or(to)
@@ -492,6 +496,12 @@ impl Table for Rules {
         let rules = rules.into_iter().map(Rule::Text).collect();
         self.ruleset.chains.insert(name, Arc::new(Chain { hook: None, rules }));
     }
+}
+
+/// Returns whether one of the disjoint subnets contains the address.
+fn is_within(subnets: &BTreeSet<Ipv4Net>, address: Ipv4Addr) -> bool {
+    let preceding = subnets.range(..=Ipv4Net::new(address, 32)).next_back();
+    preceding.is_some_and(|subnet| subnet.contains(address))
 }
 
 /// Returns the subnets of the other nodes in this node's zone.

@@ -46,6 +46,7 @@ fn set() -> Vec<Assignment> {
             "ports": [{ "published": 8080, "protocol": "tcp", "target": 80, "mode": "ingress" }],
             "endpoints": [{ "replica": 1, "node": 1, "address": "10.128.0.2", "slot": { "index": 1 } }],
             "hosts": [{ "replica": 1, "address": "10.128.0.2", "slot": { "index": 1 }, "hostname": "web-1" }],
+            "lost": [{ "host": { "replica": 2, "address": "10.128.1.2", "slot": { "index": 2 } }, "is_replaced": true }],
             "trial_split": split,
             "stable_replicas": [{ "address": "10.128.0.2", "slot_address": "10.96.0.2", "is_held": true }],
             "only_slot_address": "10.96.0.2",

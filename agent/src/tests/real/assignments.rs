@@ -31,6 +31,7 @@ pub(super) fn service(name: &str, vip: Ipv4Addr) -> Assignment {
         trial_split: None,
         only_slot_address: None,
         roles: None,
+        lost: Vec::new(),
         stable_replicas: Vec::new(),
         demand: None,
         hosts: Vec::new(),

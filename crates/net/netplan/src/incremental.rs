@@ -300,6 +300,7 @@ fn updated_services<'a>(
             demand: new.demand.clone(),
             stable_replicas: new.stable_replicas.clone(),
             roles: new.roles.clone(),
+            lost: new.lost.clone(),
             ..FrontendAssignment::clone(old)
         };
         // A host-mode port belongs to whichever service has a local replica.
@@ -491,6 +492,7 @@ mod tests {
             trial_split: None,
             only_slot_address: None,
             roles: None,
+            lost: Vec::new(),
             stable_replicas: Vec::new(),
             demand: None,
             hosts: Vec::new(),

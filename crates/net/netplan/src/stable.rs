@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use gantry_model::assignment::FrontendAssignment;
+use gantry_model::assignment::{FrontendAssignment, ReplicaHost};
 use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::object::ServiceNetwork;
 use gantry_model::stable_address::StableReplica;
@@ -55,6 +55,20 @@ pub(crate) fn targets(service: &FrontendAssignment, slot_address: Option<Ipv4Add
         targets.extend(unready.filter(|address| holders.contains(address)));
     }
     targets.into_iter().collect()
+}
+
+/// Returns the lost replicas whose names go on resolving, because their slots have an address and no other replica.
+///
+/// A connection to that address is refused at once. After an empty answer, a resolver would wait for the upstream servers to try its
+/// search domains, and some databases do nothing else meanwhile.
+pub(crate) fn lost_slots(service: &FrontendAssignment) -> impl Iterator<Item = &ReplicaHost> {
+    let is_named = |host: &&ReplicaHost| {
+        let mut stable = service.stable_replicas.iter();
+        stable.any(|replica| replica.address == host.address && replica.slot_address.is_some())
+            && service.endpoints.iter().all(|endpoint| endpoint.slot != host.slot)
+            && service.hosts.iter().all(|other| other.slot != host.slot)
+    };
+    service.lost.iter().map(|lost| &lost.host).filter(is_named)
 }
 
 /// Adds the maps and chains that give the connections to local replicas their stable source.

@@ -142,7 +142,7 @@ pub struct ZoneService {
     pub network: String,
     /// Whether it stands for a standalone container, whose namespace is only that of its network.
     pub is_standalone: bool,
-    /// Its replicas on that network that are not ready, or are standbys.
+    /// Its replicas on that network that are not ready, are standbys, or are lost but keep their names.
     pub unready: Vec<ZoneReplica>,
     /// Its ready replicas on that network.
     pub replicas: Vec<ZoneReplica>,
@@ -189,7 +189,8 @@ impl ZoneService {
     fn of(service: &FrontendAssignment, network: &str, attached: &ServiceNetwork) -> Self {
         let addresses: BTreeSet<Ipv4Addr> = members(service, network).collect();
         let (replicas, unready) = replicas_among(service, &addresses);
-        let hosts = service.hosts.iter().filter(|host| addresses.contains(&host.address));
+        let hosts = service.hosts.iter().chain(stable::lost_slots(service));
+        let hosts = hosts.filter(|host| addresses.contains(&host.address));
         let hostnames = hosts.filter_map(|host| {
             let hostname = host.hostname.as_ref()?.trim_end_matches('.');
             Some((host.address, hostname.to_ascii_lowercase()))
@@ -763,7 +764,7 @@ fn replicas_among(service: &FrontendAssignment, members: &BTreeSet<Ipv4Addr>) ->
         .collect();
     ready.sort_unstable();
     ready.dedup_by_key(|replica| replica.address);
-    let hosts = service.hosts.iter();
+    let hosts = service.hosts.iter().chain(stable::lost_slots(service));
     let mut unready: Vec<ZoneReplica> = hosts
         .filter_map(|host| member(host.address, host.slot, host.replica))
         .collect();

@@ -184,6 +184,7 @@ prop_compose! {
             trial_split: None,
 only_slot_address: None,
 roles: None,
+lost: Vec::new(),
             stable_replicas: stable_replicas(ServiceId(id), endpoints.values()),
             demand: None,
             hosts: Vec::new(),

@@ -405,6 +405,7 @@ mod tests {
             endpoints: Default::default(),
             members: BTreeMap::new(),
             hosts: Default::default(),
+            lost: None,
         };
         let update = Update {
             applies_to: 5,

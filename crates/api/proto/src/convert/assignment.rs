@@ -75,6 +75,10 @@ message! { assignment::FrontendDelta => internal::FrontendDelta }
 
 message! { assignment::ListDelta<assignment::ReplicaHost> => internal::ReplicaHostDelta }
 
+message! { assignment::LostReplica => internal::LostReplica }
+
+message! { assignment::ListDelta<assignment::LostReplica> => internal::LostReplicaDelta }
+
 message! { assignment::ListDelta<assignment::Endpoint> => internal::EndpointDelta }
 
 message! { assignment::ListDelta<Ipv4Addr> => internal::AddressDelta }

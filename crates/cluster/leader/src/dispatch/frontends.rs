@@ -7,14 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use gantry_model::assignment::{Endpoint, FrontendAssignment, ReplicaHost, ReplicaPolicy, RoleRoutes};
+use gantry_model::assignment::{Endpoint, FrontendAssignment, LostReplica, ReplicaHost, ReplicaPolicy, RoleRoutes};
 use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::member::MemberRole;
 use gantry_model::object::{Node, Replica, Service};
 use gantry_model::placeholder::Placeholders;
 use gantry_model::spec::{EndpointMode, PortSpec, ServiceSpec};
 use gantry_model::stable_address::StableReplica;
-use gantry_model::{LONG_NAME_LENGTH_MAX, ServiceId};
+use gantry_model::{ClusterVersion, LONG_NAME_LENGTH_MAX, ServiceId};
 use gantry_state::{Frontend, State};
 
 use super::targets::{Target, mappings, targets};
@@ -24,6 +24,7 @@ use super::{addresses, demand, dual_stack, ingress, network_policy, node_access,
 pub fn assignment(state: &State, frontend: Frontend<'_>, policies: Vec<ReplicaPolicy>) -> FrontendAssignment {
     let owner = frontend.owner();
     let mut served = targets(state, frontend);
+    let lost = lost(state, &served);
     // Only a service makes its other replicas known, because they are members of its networks.
     let known = served.iter().filter(|target| target.is_served || owner.is_some());
     let replicas: Vec<&Replica> = known.filter_map(|target| target.replica).collect();
@@ -83,6 +84,7 @@ pub fn assignment(state: &State, frontend: Frontend<'_>, policies: Vec<ReplicaPo
         has_selector: owner.is_none(),
         one_off_of: owner.and_then(|service| service.spec.one_off_of().cloned()),
         floating: None,
+        lost,
         demand: demand::policy(state, frontend),
         trial_split: splits::of_trial(state, frontend),
         stable_replicas: owner.map_or_else(Vec::new, |service| stable_replicas(service, &replicas)),
@@ -200,6 +202,29 @@ fn hosts(state: &State, service: &Service, replicas: &[&Replica], primary: Optio
     hosts.sort_unstable();
     hosts.shrink_to_fit();
     hosts
+}
+
+/// Returns the replicas among the targets whose nodes are down. The address of a pod on the host network is not its own, so it is left out.
+fn lost(state: &State, targets: &[Target<'_>]) -> Vec<LostReplica> {
+    if state.cluster_version() < Some(ClusterVersion::TRIALS) {
+        return Vec::new();
+    }
+    let lost = |target: &Target<'_>| {
+        let replica = target.replica.filter(|replica| replica.address == Some(target.address))?;
+        let node = state.node(replica.node.filter(|node| !state.is_ready(*node))?)?;
+        let revision = state.revision_without_changes(replica);
+        let named = revision.filter(|revision| !revision.spec.is_one_off());
+        Some(LostReplica {
+            host: ReplicaHost {
+                replica: replica.id,
+                address: target.address,
+                slot: replica.slot,
+                hostname: named.and_then(|revision| hostname(&revision.spec, replica, node)),
+            },
+            is_replaced: !replica.is_active(),
+        })
+    };
+    targets.iter().filter_map(lost).collect()
 }
 
 /// Returns an endpoint of a stored frontend if it has a name on the pod network.

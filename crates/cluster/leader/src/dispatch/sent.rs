@@ -128,12 +128,14 @@ fn hash_service(service: &FrontendAssignment, hasher: &mut DefaultHasher) {
         stable_replicas,
         only_slot_address,
         roles,
+        lost,
     } = service;
     (id, namespace, name, members, hosts, one_off_of, demand).hash(hasher);
     // Empty values add nothing, so that the hashes that agents have saved stay valid.
     stable_replicas.iter().for_each(|replica| replica.hash(hasher));
     only_slot_address.iter().for_each(|address| address.hash(hasher));
     roles.iter().for_each(|roles| roles.hash(hasher));
+    lost.iter().for_each(|replica| replica.hash(hasher));
     // Cluster-assigned IDs need no collision-resistant hash.
     let mut all = 0;
     for Endpoint {

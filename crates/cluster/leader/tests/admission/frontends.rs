@@ -424,3 +424,35 @@ fn only_the_leader_writes_a_derived_route() {
     assert!(stored.is_some_and(Resource::is_derived), "it is left to the collector");
     assert!(resources::delete(&cluster.state, &cluster.env, &derived.key(), 0).is_ok());
 }
+
+#[test]
+fn replicas_on_a_node_that_is_down_are_listed_as_lost_from_cluster_version_16() {
+    let mut cluster = Cluster::with_two_colors();
+    let id = cluster.service("blue").id;
+    let ready = cluster.assigned(id);
+    assert_eq!(ready.lost, []);
+    let down = Op::MarkNodeDown {
+        node: NodeId(1),
+        ready_since: Timestamp(1),
+    };
+    cluster.commit(&Transaction::new(Timestamp(2), vec![down]));
+    let mut lost = cluster.assigned(id);
+    assert!(matches!(&lost.lost[..], [only] if only.host.replica == ReplicaId(1) && !only.is_replaced));
+
+    let stop = Op::SetDesiredState {
+        replica: ReplicaId(1),
+        desired: Desired::Stop,
+        reason: "replaced".into(),
+    };
+    cluster.commit(&Transaction::new(Timestamp(3), vec![stop]));
+    let replaced = cluster.assigned(id);
+    assert!(matches!(&replaced.lost[..], [only] if only.is_replaced));
+    let delta = lost.delta_to(&replaced).expect("only replicas have changed");
+    lost.apply_delta(&delta);
+    assert_eq!(lost, replaced);
+
+    let mut record = cluster.state.cluster().expect("it has one").clone();
+    record.config.version = gantry_model::version::ClusterVersion::OLDEST;
+    cluster.commit(&Transaction::new(Timestamp(4), vec![Op::put(Object::from(record))]));
+    assert_eq!(cluster.assigned(id).lost, []);
+}

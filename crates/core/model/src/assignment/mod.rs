@@ -4,6 +4,7 @@
 //! set, so an agent that missed one requests a complete set instead of drifting.
 
 mod ingress;
+mod list_delta;
 mod pod_names;
 mod roles;
 
@@ -15,6 +16,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use ingress::{FrontendIngress, GatewayAssignment, PreviousRoute, RouteAssignment, TrafficSplit};
+pub use list_delta::ListDelta;
 pub use pod_names::PodNames;
 pub use roles::RoleRoutes;
 
@@ -419,6 +421,9 @@ pub struct FrontendAssignment {
     /// Set if the slots of its service have roles. Since cluster version 16.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roles: Option<Box<RoleRoutes>>,
+    /// Its replicas on nodes that are down, sorted by id. Since cluster version 16.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lost: Vec<LostReplica>,
 }
 
 /// The exceptions to the isolation between a frontend's replicas and the nodes. The default makes none.
@@ -503,60 +508,9 @@ pub struct FrontendDelta {
     /// Changes to the hosts.
     #[serde(default, skip_serializing_if = "ListDelta::is_empty")]
     pub hosts: ListDelta<ReplicaHost>,
-}
-
-/// A delta between two sorted lists without duplicates.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ListDelta<T> {
-    /// Removed entries.
-    #[serde(default = "Vec::new", skip_serializing_if = "Vec::is_empty")]
-    pub removed: Vec<T>,
-    /// Added entries.
-    #[serde(default = "Vec::new", skip_serializing_if = "Vec::is_empty")]
-    pub added: Vec<T>,
-}
-
-impl<T> Default for ListDelta<T> {
-    fn default() -> Self {
-        Self {
-            removed: Vec::new(),
-            added: Vec::new(),
-        }
-    }
-}
-
-impl<T: Clone + Ord> ListDelta<T> {
-    /// Returns whether the delta is empty.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.removed.is_empty() && self.added.is_empty()
-    }
-
-    /// Returns the number of added and removed entries.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.removed.len() + self.added.len()
-    }
-
-    /// Computes the delta between two lists. Returns `None` if either is unsorted or has duplicates.
-    fn between(before: &[T], after: &[T]) -> Option<Self> {
-        let is_sorted_and_unique = |list: &[T]| list.windows(2).all(|pair| pair[0] < pair[1]);
-        let missing = |from: &[T], wanted: &[T]| -> Vec<T> {
-            let missing = wanted.iter().filter(|item| from.binary_search(item).is_err());
-            missing.cloned().collect()
-        };
-        (is_sorted_and_unique(before) && is_sorted_and_unique(after)).then(|| Self {
-            removed: missing(after, before),
-            added: missing(before, after),
-        })
-    }
-
-    fn apply(&self, list: &mut Vec<T>) {
-        list.retain(|item| self.removed.binary_search(item).is_err());
-        list.extend(self.added.iter().cloned());
-        list.sort_unstable();
-    }
+    /// Changes to the lost replicas, if there are any. Since cluster version 16.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost: Option<ListDelta<LostReplica>>,
 }
 
 impl FrontendAssignment {
@@ -590,11 +544,13 @@ impl FrontendAssignment {
         }
         let id = self.id;
         let hosts = ListDelta::between(&self.hosts, &after.hosts)?;
+        let lost = Some(ListDelta::between(&self.lost, &after.lost)?).filter(|lost| !lost.is_empty());
         Some(FrontendDelta {
             id,
             endpoints,
             members,
             hosts,
+            lost,
         })
     }
 
@@ -625,6 +581,7 @@ impl FrontendAssignment {
             stable_replicas,
             only_slot_address,
             roles,
+            lost: _,
         } = other;
         (&self.id, &self.namespace, &self.name) == (id, namespace, name)
             && (&self.endpoint_mode, &self.balance, &self.networks) == (endpoint_mode, balance, networks)
@@ -641,6 +598,9 @@ impl FrontendAssignment {
     pub fn apply_delta(&mut self, change: &FrontendDelta) {
         change.endpoints.apply(&mut self.endpoints);
         change.hosts.apply(&mut self.hosts);
+        if let Some(lost) = &change.lost {
+            lost.apply(&mut self.lost);
+        }
         for (network, difference) in &change.members {
             difference.apply(self.members.entry(network.clone()).or_default());
         }
@@ -661,6 +621,16 @@ pub struct ReplicaHost {
     /// The hostname of its spec, with placeholders expanded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
+}
+
+/// A replica that has not ended, on a node that is down.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LostReplica {
+    /// Its address and names.
+    pub host: ReplicaHost,
+    /// Whether it will be stopped if its node returns. Otherwise it continues.
+    pub is_replaced: bool,
 }
 
 /// A replica that may receive traffic, or an address outside the cluster; see [`Endpoint::external`].

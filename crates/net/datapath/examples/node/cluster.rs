@@ -82,6 +82,7 @@ pub fn service(number: u32, endpoints: u32, has_grown: bool) -> FrontendAssignme
         trial_split: None,
         only_slot_address: None,
         roles: None,
+        lost: Vec::new(),
         stable_replicas: Vec::new(),
         demand: None,
         hosts: Vec::new(),

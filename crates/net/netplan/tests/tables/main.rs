@@ -104,6 +104,7 @@ fn service(id: u64, namespace: &str, text: &str, networks: &[&str]) -> FrontendA
         trial_split: None,
         only_slot_address: None,
         roles: None,
+        lost: Vec::new(),
         stable_replicas: Vec::new(),
         demand: None,
         hosts: Vec::new(),

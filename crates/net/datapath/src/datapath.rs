@@ -41,7 +41,7 @@ use crate::tcp_endpoints::TcpEndpoints;
 use crate::tunnel::{DegradedPath, Tunnels};
 use crate::udp_endpoints::UdpEndpoints;
 use crate::watch::{Drift, DriftKind, DriftWatcher};
-use crate::{ConnectionCounters, NetworkError, flows, nft, nft_netlink, silence};
+use crate::{ConnectionCounters, NetworkError, flows, nft, nft_netlink, resets, silence};
 
 /// The result of applying a plan.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -89,6 +89,8 @@ pub struct NodeDatapath {
     spare_namespaces: SpareNamespaces,
     /// The last plan that was applied. Unlike `applied`, it can be read during the next apply.
     last_plan: watch::Sender<Option<Arc<Plan>>>,
+    /// The same, but never the outdated plan with which [`resume`](Self::resume) has taken over other rules.
+    plan_in_effect: watch::Sender<Option<Arc<Plan>>>,
     silent_peers: watch::Receiver<BTreeSet<Ipv4Net>>,
     /// The tasks that follow the plans, which are aborted on drop.
     _tasks: JoinSet<()>,
@@ -125,10 +127,11 @@ impl NodeDatapath {
         let filter = LinkFilter::new(&names, SERVICE_PROTOCOL.into());
         let watch = DriftWatcher::start(tables, filter, Arc::clone(&netfilter), poll_legacy)?;
         let firewall = Firewall::new(&names.table);
-        let (last_plan, plans) = watch::channel(None);
+        let (plan_in_effect, plans) = watch::channel(None);
         let (silent, silent_peers) = watch::channel(BTreeSet::new());
         let counters = ConnectionCounters::new(Arc::clone(&netfilter), flows::table(&names.table));
         let mut tasks = JoinSet::new();
+        tasks.spawn(resets::follow(plans.clone(), Arc::clone(&netfilter)));
         tasks.spawn(silence::monitor(plans, counters, silent));
         Ok(Self {
             links: Links::open(&Handle::current())?,
@@ -146,7 +149,8 @@ impl NodeDatapath {
             tunnels: Tunnels::start(&names, watch.link_notifier()),
             watch,
             netfilter,
-            last_plan,
+            last_plan: watch::Sender::new(None),
+            plan_in_effect,
             silent_peers,
             _tasks: tasks,
             replicas: RwLock::new(()),
@@ -206,7 +210,10 @@ impl NodeDatapath {
     /// Waits until the nodes that do not answer differ from `known`, and returns their subnets for the next plan. Cancel-safe.
     pub async fn wait_for_silent_peers(&self, known: &BTreeSet<Ipv4Net>) -> BTreeSet<Ipv4Net> {
         let mut silent = self.silent_peers.clone();
-        let changed = silent.wait_for(|silent| silent != known).await.map(|silent| silent.clone());
+        let changed = silent
+            .wait_for(|silent| silent != known)
+            .await
+            .map(|silent| silent.clone());
         match changed {
             Ok(silent) => silent,
             // The runtime is shutting down.
@@ -247,6 +254,7 @@ impl NodeDatapath {
         let plan = Arc::new(plan.clone());
         self.prober.set_plan(Arc::clone(&plan));
         self.last_plan.send_replace(Some(Arc::clone(&plan)));
+        self.plan_in_effect.send_replace(Some(Arc::clone(&plan)));
         *applied = Some(AppliedPlan {
             plan,
             report: report.clone(),
@@ -449,7 +457,11 @@ impl NodeDatapath {
             self.clean_conntrack(plan, &change.endpoints_removed).await?;
         }
         // The replicas of a silent node remain targets of their slots' addresses, so they are not all among the removed endpoints.
-        let silenced: Vec<Ipv4Net> = plan.silent_peers.difference(&before.plan.silent_peers).copied().collect();
+        let silenced: Vec<Ipv4Net> = plan
+            .silent_peers
+            .difference(&before.plan.silent_peers)
+            .copied()
+            .collect();
         if !silenced.is_empty() {
             let removed = RemovedEndpoints::AllExcept(silenced, BTreeSet::new());
             self.conntrack_cleaner.schedule(&self.netfilter, Arc::new(removed));
@@ -623,6 +635,7 @@ impl NodeDatapath {
         let mut applied = self.applied.lock().await;
         *applied = None;
         self.last_plan.send_replace(None);
+        self.plan_in_effect.send_replace(None);
         self.link_settings.store(None);
         self.demand.stop().await;
         self.prober.teardown(&self.links).await?;

@@ -47,6 +47,7 @@ mod probes;
 mod program;
 mod reachability;
 mod repair_backoff;
+mod resets;
 mod routes;
 mod set_counters;
 mod silence;

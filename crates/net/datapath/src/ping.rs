@@ -28,7 +28,7 @@ const TUNNEL_ID: Identifier = *b"gt";
 const DIRECT_ID: Identifier = *b"gs";
 /// Echo identifier of probes through a WireGuard link.
 const ENCRYPTED_ID: Identifier = *b"gw";
-/// Echo identifier of the probes that tell whether a node is silent.
+/// Echo identifier of the probes that show whether a node is silent.
 const SILENCE_ID: Identifier = *b"gq";
 /// How many requests a silent node has left unanswered within [`REPLY_TIMEOUT`].
 const SILENCE_ROUNDS: u32 = 5;
@@ -71,7 +71,9 @@ pub(crate) async fn plain_query(own: Option<Ipv4Addr>, ends: &BTreeSet<TunnelEnd
 ///
 /// It counts rounds instead of watching the clock, so that a pause of this process does not make a node silent.
 pub(crate) async fn silent(own: Ipv4Addr, subnets: impl IntoIterator<Item = Ipv4Net>) -> io::Result<BTreeSet<Ipv4Net>> {
-    let gateways = subnets.into_iter().filter_map(|subnet| Some((subnet.address(1)?, subnet)));
+    let gateways = subnets
+        .into_iter()
+        .filter_map(|subnet| Some((subnet.address(1)?, subnet)));
     let mut pending: BTreeMap<Ipv4Addr, Ipv4Net> = gateways.collect();
     if pending.is_empty() {
         return Ok(BTreeSet::new());
@@ -82,7 +84,9 @@ pub(crate) async fn silent(own: Ipv4Addr, subnets: impl IntoIterator<Item = Ipv4
         let round = async {
             for gateway in pending.keys() {
                 // A failed send counts as no reply.
-                let _ = socket.send_to(&echo_request(SILENCE_ID), SocketAddr::from((*gateway, 0))).await;
+                let _ = socket
+                    .send_to(&echo_request(SILENCE_ID), SocketAddr::from((*gateway, 0)))
+                    .await;
             }
             while !pending.is_empty() {
                 let length = socket.recv(&mut buffer).await?;

@@ -81,6 +81,10 @@ impl NodeNetwork {
     ) -> Option<()> {
         plan.address_ref_counts.update(old, new)?;
         update_peer_sets(plan, old, new)?;
+        match new.can_cause_resets() {
+            true => plan.watched.insert(new.id, Arc::clone(new)),
+            false => plan.watched.remove(&new.id),
+        };
         // A local replica stays in the sets of its networks by itself, and one replica makes such a set exist.
         let mut addresses = claimed_addresses(old);
         addresses.extend(claimed_addresses(new));
@@ -336,6 +340,7 @@ fn apply_diff(plan: &mut Plan, old: Plan, new: Plan) -> Option<()> {
         replicas: BTreeMap::new(),
         replicas_ipv6: BTreeSet::new(),
         stable_addresses: OrdMap::new(),
+        watched: OrdMap::new(),
         demand: DemandPlan {
             network: None,
             ..part.demand

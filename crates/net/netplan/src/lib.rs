@@ -35,6 +35,7 @@ mod plan;
 mod policy;
 mod probes;
 mod render;
+mod resets;
 mod rules;
 mod ruleset;
 mod stable;
@@ -68,7 +69,8 @@ pub use network::{Gateway, LocalDomain, LocalReplica, NodeNetwork, Peer, dns_ser
 pub use plan::{Plan, ReplicaInterface};
 pub use probes::ProbeAddresses;
 pub use render::{render_allow_lists, render_commands, render_ipv6, render_known_clients, render_nft};
-pub use rules::{DOCKER_DNS_ADDRESS, SOURCE_CHECK_HOOK};
+pub use resets::{LOSS_GRACE, ResetAction, ResetFilter, ResetSchedule};
+pub use rules::{DOCKER_DNS_ADDRESS, RESET_LABEL, SOURCE_CHECK_HOOK};
 pub use ruleset::{Chain, Command, Rule, Ruleset, Set, SetKind};
 pub use stale::StaleFlows;
 pub use transport::{PeerPath, PeerTransport};

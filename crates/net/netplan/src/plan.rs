@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
+use gantry_model::assignment::FrontendAssignment;
 use gantry_model::floating_pool::FloatingAddress;
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::Protocol;
 use gantry_model::stable_address::StableAddress;
-use gantry_model::{Encryption, KeyEpoch, ReplicaId, TunnelKey};
+use gantry_model::{Encryption, KeyEpoch, ReplicaId, ServiceId, TunnelKey};
 use imbl::OrdMap;
 
 use crate::address_counts::AddressRefCounts;
@@ -68,6 +69,8 @@ pub struct Plan {
     pub api_relay_port: Option<u16>,
     /// The frontends that hold or count connections.
     pub demand: DemandPlan,
+    /// The frontends that have roles or lost replicas, for the [`ResetSchedule`](crate::ResetSchedule).
+    pub(crate) watched: OrdMap<ServiceId, Arc<FrontendAssignment>>,
     /// Requested configuration that cannot be applied.
     pub warnings: Vec<Warning>,
     /// Address reference counts for incremental planning.
@@ -165,6 +168,12 @@ impl NodeNetwork {
             host_listeners: self.host.listeners.clone(),
             api_relay_port: api_relay.map(|relay| relay.port()),
             demand: DemandPlan::new(self, [rules.entrances, entrances_ipv6]),
+            watched: self
+                .services
+                .values()
+                .filter(|service| service.can_cause_resets())
+                .map(|service| (service.id, Arc::clone(service)))
+                .collect(),
             warnings,
             address_ref_counts: AddressRefCounts::of(self.services.values()),
             policy_peers: Arc::new([rules.policy_peers, peers_ipv6]),

@@ -24,6 +24,7 @@ use gantry_model::pools;
 use gantry_model::spec::{PortMapping, PortMode, PortSpec};
 use imbl::OrdMap;
 
+pub use self::base::RESET_LABEL;
 use self::base::{base_chains, empty_sets};
 use crate::demand::{self, Entrance, Entrances};
 use crate::gateways::{self, FLOATING, GATEWAY_PORTS};

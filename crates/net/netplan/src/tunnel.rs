@@ -148,6 +148,9 @@ pub fn render_tunnels(plan: &Plan, table: &str, links: &TunnelLinks, reachable: 
             mask.to_bits()
         )
     });
+    // The node itself sends in the name of a client when it resets a connection.
+    let resets = requests.iter().map(|rule| format!("meta l4proto tcp {rule}"));
+    let from_here = replies.iter().cloned().chain(resets).collect();
     let chains = [
         (
             "zones",
@@ -175,11 +178,11 @@ pub fn render_tunnels(plan: &Plan, table: &str, links: &TunnelLinks, reachable: 
                     // All probes of a node share one conntrack entry, which may be older than these rules and never expires.
                     format!("iifname \"{link}\" ip daddr {gateway} icmp type echo-request ct mark set @ll,64,32"),
                 ],
-                replies.clone(),
+                replies,
             ]
             .concat(),
         ),
-        ("back_from_here", "route hook output priority -150", replies),
+        ("back_from_here", "route hook output priority -150", from_here),
         (
             "there",
             "filter hook prerouting priority -90",

@@ -14,7 +14,8 @@ use gantry_model::object::{Node, Replica, Service};
 use gantry_model::placeholder::Placeholders;
 use gantry_model::spec::{EndpointMode, PortSpec, ServiceSpec};
 use gantry_model::stable_address::StableReplica;
-use gantry_model::{ClusterVersion, LONG_NAME_LENGTH_MAX, ServiceId};
+use gantry_model::version::ClusterVersion;
+use gantry_model::{LONG_NAME_LENGTH_MAX, ServiceId};
 use gantry_state::{Frontend, State};
 
 use super::targets::{Target, mappings, targets};
@@ -210,7 +211,9 @@ fn lost(state: &State, targets: &[Target<'_>]) -> Vec<LostReplica> {
         return Vec::new();
     }
     let lost = |target: &Target<'_>| {
-        let replica = target.replica.filter(|replica| replica.address == Some(target.address))?;
+        let replica = target
+            .replica
+            .filter(|replica| replica.address == Some(target.address))?;
         let node = state.node(replica.node.filter(|node| !state.is_ready(*node))?)?;
         let revision = state.revision_without_changes(replica);
         let named = revision.filter(|revision| !revision.spec.is_one_off());

@@ -26,6 +26,12 @@ impl FrontendAssignment {
         hosts.map(|host| host.address)
     }
 
+    /// Returns whether nodes may have to reset connections to its replicas.
+    #[must_use]
+    pub const fn can_cause_resets(&self) -> bool {
+        self.roles.is_some() || !self.lost.is_empty()
+    }
+
     /// Returns the policy by which its new requests and connections wait.
     ///
     /// With roles, they wait for a primary as they would for a wake-up. That is not part of `demand`, so nodes do not report them.

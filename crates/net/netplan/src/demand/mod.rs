@@ -98,7 +98,10 @@ pub enum ClientKind {
 
 impl DemandPlan {
     pub(crate) fn new(network: &NodeNetwork, entrances: [Entrances; 2]) -> Self {
-        let has_policy = network.services.values().any(|service| service.queue_policy().is_some());
+        let has_policy = network
+            .services
+            .values()
+            .any(|service| service.queue_policy().is_some());
         Self {
             network: has_policy.then(|| Arc::new(network.clone())),
             entrances: Arc::new(entrances),
@@ -236,7 +239,9 @@ fn counts(frontend: &FrontendAssignment) -> bool {
 
 /// Returns whether two versions of a frontend need the same chains and sets of this module.
 pub(crate) fn needs_same_chains(old: &FrontendAssignment, new: &FrontendAssignment) -> bool {
-    old.queue_policy().is_some() == new.queue_policy().is_some() && may_hold(old) == may_hold(new) && counts(old) == counts(new)
+    old.queue_policy().is_some() == new.queue_policy().is_some()
+        && may_hold(old) == may_hold(new)
+        && counts(old) == counts(new)
 }
 
 /// Adds the chains and sets of this module. A node whose frontends have no use for them gets only empty chains.

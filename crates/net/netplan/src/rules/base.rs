@@ -19,6 +19,9 @@ use crate::namespaces::{FROM_ISOLATED, TO_ISOLATED};
 use crate::table::{CONFINED, FIXED, Family, LIMITED, NODES, POLICED};
 use crate::{Chain, MatchKey, NodeNetwork, Rule, Set, SetKind, link_local, probes, stable};
 
+/// The conntrack label of a connection whose packets are answered with a reset.
+pub const RESET_LABEL: u32 = 124;
+
 pub(super) fn empty_sets() -> OrdMap<String, Arc<Set>> {
     let declared = [
         (MatchKey::Address.map(), SetKind::Verdicts("ipv4_addr")),
@@ -70,6 +73,8 @@ pub(super) fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<Strin
     let unmarked = unmarked(network);
     let from_node = network.host.source_nat(gateway);
     let drop_unqueued = format!("ct label {HELD_LABEL} jump {UNQUEUED_CHAIN}");
+    // The SYNs that provoke the answered segments pass, and so do the resets.
+    let reset = format!("ct label {RESET_LABEL} tcp flags & (syn | rst) == 0 goto refuse");
     let mut chains = BTreeMap::from([
         chain(
             "pre_nat",
@@ -191,6 +196,7 @@ pub(super) fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<Strin
             Some("type filter hook input priority -10"),
             &[
                 drop_unqueued.clone(),
+                reset.clone(),
                 // Invalid packets skip the translation.
                 format!("iifname \"gv*\" ip daddr {DOCKER_DNS_ADDRESS} drop"),
                 format!("ct state new iifname \"gv*\" {SET_CHECKED}"),
@@ -221,6 +227,7 @@ pub(super) fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<Strin
             Some("type filter hook forward priority -10"),
             &[
                 drop_unqueued.clone(),
+                reset.clone(),
                 format!("ip daddr {vips} goto refuse"),
                 format!("ip daddr @{FIXED} goto refuse"),
                 text("ct state established,related accept"),
@@ -246,6 +253,7 @@ pub(super) fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<Strin
             Some("type filter hook output priority -10"),
             &[
                 drop_unqueued.clone(),
+                reset.clone(),
                 format!("ip daddr {vips} goto refuse"),
                 format!("ip daddr @{FIXED} goto refuse"),
                 format!("ct state new ip daddr @{FLOATING} goto refuse"),

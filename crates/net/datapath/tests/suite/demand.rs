@@ -99,7 +99,7 @@ fn response(mut stream: &TcpStream) -> Result<String, ErrorKind> {
 }
 
 /// `Lab::connect_tunnels` ends its repairs once the IPv4 rules are committed, and those for IPv6 follow them.
-fn connect_ipv6_tunnels(lab: &Lab) {
+pub fn connect_ipv6_tunnels(lab: &Lab) {
     let _repairing: Vec<_> = lab.nodes.iter().map(Node::repair_drift).collect();
     for node in &lab.nodes {
         eventually("a node's tunnels carry IPv6", || {

@@ -9,6 +9,7 @@ mod lab;
 
 mod datapath;
 mod demand;
+mod failover;
 mod faults;
 mod firewall;
 mod flows;

@@ -2,6 +2,7 @@
 
 mod demand;
 mod dns;
+mod failover;
 mod families;
 mod pods;
 mod stable;

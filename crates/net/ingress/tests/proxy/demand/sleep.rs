@@ -45,6 +45,23 @@ fn a_request_wakes_the_service_and_waits_until_it_is_served() {
 }
 
 #[test]
+fn a_request_waits_for_a_primary_and_is_no_demand() {
+    let fixture = Fixture::new(|_| {});
+    let apply = |replicas: &[u64]| {
+        let mut service = fixture.service(replicas, None);
+        service.roles = Some(Box::default());
+        fixture.rig.apply(&[service]);
+    };
+    apply(&[]);
+    let mut client = fixture.get("/");
+    fixture.rig.until_wake_up();
+    assert!(fixture.rig.ingress.take_demand().is_empty());
+    apply(&[2]);
+    fixture.next().respond(200);
+    assert_eq!(status(&mut client), 200);
+}
+
+#[test]
 fn open_streams_count_while_they_last_even_if_they_are_older_than_the_policy() {
     let fixture = Fixture::new(|_| {});
     fixture.apply(&[1], None);

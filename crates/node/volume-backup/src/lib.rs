@@ -170,6 +170,20 @@ impl Repository {
         store::Store::open(location, credentials, dialer).map(|store| Self { store })
     }
 
+    /// Like [`Repository::open`], but no call changes a file of the repository, not even a lock. A restore therefore does not hold up
+    /// pruning, and fails if that removes a file that it needs.
+    ///
+    /// # Errors
+    /// As for [`Repository::open`].
+    pub fn open_read_only(location: &Location, credentials: &Credentials, dialer: &Dialer) -> Result<Self> {
+        let mut store = store::Store::open(location, credentials, dialer)?;
+        store.backend = Box::new(backend::ReadOnly {
+            inner: store.backend,
+            location: location.to_string(),
+        });
+        Ok(Self { store })
+    }
+
     /// Opens a repository, and first creates it and its directory or bucket if necessary. Concurrent callers get the
     /// same repository.
     ///

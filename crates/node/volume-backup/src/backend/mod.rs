@@ -9,7 +9,7 @@ use std::ops::Range;
 use gantry_dialer::Dialer;
 
 use crate::id::Id;
-use crate::{Credentials, Location, Result};
+use crate::{Credentials, Error, Location, Result};
 
 /// The largest file that is read as a whole. Pack files are read in ranges.
 const FILE_BYTES_MAX: u64 = 128 << 20;
@@ -71,6 +71,43 @@ pub trait Backend: Send + Sync {
 
     /// Returns the files of a section with their sizes in bytes.
     fn list(&self, section: Section) -> Result<Vec<(Id, u64)>>;
+}
+
+/// Denies every change to another backend, as a server does to credentials that may only read.
+pub struct ReadOnly {
+    pub inner: Box<dyn Backend>,
+    pub location: String,
+}
+
+impl ReadOnly {
+    fn deny(&self) -> Result<()> {
+        Err(Error::Denied {
+            location: self.location.clone(),
+            reason: "it was opened read-only".to_string(),
+        })
+    }
+}
+
+impl Backend for ReadOnly {
+    fn prepare(&self) -> Result<()> {
+        self.deny()
+    }
+
+    fn read(&self, name: Name, range: Option<Range<u64>>) -> Result<Option<Vec<u8>>> {
+        self.inner.read(name, range)
+    }
+
+    fn write(&self, _: Name, _: &[u8]) -> Result<()> {
+        self.deny()
+    }
+
+    fn delete(&self, _: Name) -> Result<()> {
+        self.deny()
+    }
+
+    fn list(&self, section: Section) -> Result<Vec<(Id, u64)>> {
+        self.inner.list(section)
+    }
 }
 
 pub fn connect(location: &Location, credentials: &Credentials, dialer: &Dialer) -> Result<Box<dyn Backend>> {

@@ -4,9 +4,10 @@ use std::process::Stdio;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use gantry_volume_backup::{Error, INTERACTIVE_LOCK_WAIT, Keep};
+use gantry_dialer::Dialer;
+use gantry_volume_backup::{Error, INTERACTIVE_LOCK_WAIT, Keep, Repository};
 
-use crate::support::{Fixture, Hooks, NoWriters, Process, SERIES, TAG, available};
+use crate::support::{Fixture, Hooks, NoWriters, Process, SERIES, TAG, available, credentials};
 
 pub const LAST: Keep = Keep {
     last: 1,
@@ -41,6 +42,25 @@ fn forgetting_frees_only_what_no_snapshot_uses() {
     fixture.restic("check --read-data");
     fixture.restic("prune --max-unused 0");
     fixture.assert_restores_volume(&new);
+}
+
+#[test]
+fn a_repository_that_is_opened_read_only_is_restored_without_a_lock() {
+    let Some(mut fixture) = Fixture::new("tmpfs") else {
+        return;
+    };
+    fixture.shell("head -c 100K /dev/urandom >file");
+    fixture.backup();
+    let snapshot = fixture.backup();
+    // A lock that is written and deleted again changes the time of its directory.
+    let list = "find repository -printf '%p %T@\\n' | sort";
+    let before = fixture.top.shell(list);
+    fixture.repository =
+        Repository::open_read_only(&fixture.location, &credentials(), &Dialer::unrestricted()).unwrap();
+    fixture.assert_restores_volume(&snapshot);
+    let forgotten = fixture.repository.forget(SERIES, TAG, &LAST);
+    assert!(matches!(forgotten, Err(Error::Denied { .. })), "{forgotten:?}");
+    assert_eq!(fixture.top.shell(list), before);
 }
 
 #[test]

@@ -144,8 +144,8 @@ pub async fn run(mut config: AgentConfig, stop: CancellationToken) -> Result<(),
     if address != config.listen {
         drop(listener);
         listener = listen(address).await?;
-        config.listen = address;
     }
+    config.listen = listener.local_addr().unwrap_or(address);
     offline::claim(&config);
     let scope = CancellationToken::new();
     let agent = Agent::assemble(config.clone(), disk, name, member, scope.clone()).await?;
@@ -344,7 +344,7 @@ impl Agent {
         let drivers = (volumes.clone(), containers.clone(), standalone.clone());
         let dialer = network::dialer::restricted(Arc::clone(&shared), servers.clone(), config.local_run_dir());
         let moves = Moves::new(
-            member.id,
+            (member.id, config.listen),
             node,
             drivers,
             (Arc::new(images.clone()), channels, dialer.clone()),

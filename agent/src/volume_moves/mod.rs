@@ -1,5 +1,5 @@
 //! The node's side of volume moves: performs the actions of [`next_action`], and reports their results in the node's facts.
-//! Restores and standby copies are moves too. Backups are here because they share the freezing of a volume's users.
+//! Restores, clones and standby copies are moves too. Backups are here because they share the freezing of a volume's users.
 //!
 //! **Invariant:** a move has one task, which runs one action at a time and awaits a cancelled one.
 //! **Invariant:** actions follow only assignments that a leader has sent to this process, never the saved set.
@@ -25,7 +25,7 @@ mod verify;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
@@ -66,6 +66,8 @@ const CALLS_PER_MOVE_MAX: usize = 2;
 #[derive(Clone)]
 pub(crate) struct Moves {
     node: NodeId,
+    /// Where this agent listens.
+    listen: SocketAddr,
     shared: Arc<Shared>,
     engine: Engine,
     volumes: LocalVolumes,
@@ -124,7 +126,7 @@ pub(crate) fn check_files(data_dir: &Path) -> Result<(), ApiError> {
 
 impl Moves {
     pub(crate) fn new(
-        node: NodeId,
+        (node, listen): (NodeId, SocketAddr),
         (shared, engine): (Arc<Shared>, Engine),
         (volumes, replicas, standalone): (LocalVolumes, Containers, Containers),
         (images, channels, dialer): (Arc<dyn Images>, Channels, Dialer),
@@ -133,6 +135,7 @@ impl Moves {
         Self {
             store: MoveStore::new(volumes.data_dir()),
             node,
+            listen,
             shared,
             engine,
             volumes,
@@ -212,8 +215,13 @@ impl Moves {
             .cloned()
     }
 
-    /// Returns a client for the other node of a transfer; `None` if its address is unknown.
+    /// Returns a client for a node of a transfer; `None` if its address is unknown. For a clone, that may be this node.
     fn client(&self, node: NodeId) -> Option<NodeAgentClient<CheckedChannel>> {
+        if node == self.node {
+            let address = local_address(self.listen).to_string();
+            let channel = self.channels.direct_channel(&address, Remote::Agent(node));
+            return Some(NodeAgentClient::new(CheckedChannel(channel)).with_limits());
+        }
         let view = self.shared.cluster_view.load();
         let peer = view.peers.get(&node)?;
         let address = SocketAddr::new(peer.address, peer.port).to_string();
@@ -301,6 +309,7 @@ impl Moves {
         match action {
             MoveAction::Offer => self.offer(transfer).await,
             MoveAction::Seal => self.seal(transfer, cancel).await,
+            MoveAction::Copy if transfer.cloned_node().is_some() => self.clone_current(transfer, cancel).await,
             MoveAction::Copy if transfer.origin == Origin::Backup => self.restore(transfer, cancel).await,
             MoveAction::Copy if transfer.origin == Origin::Source => self.copy(transfer, cancel).await,
             MoveAction::Copy if transfer.origin == Origin::Adopted => self.prepare_adoption(transfer, cancel).await,
@@ -418,6 +427,15 @@ impl Moves {
             info.volume_moves.extend(after.map(|report| (transfer.id, report)));
             is_changed
         });
+    }
+}
+
+/// Returns where the node reaches its own listener. Its advertised address may be that of a NAT.
+fn local_address(listen: SocketAddr) -> SocketAddr {
+    match listen.ip() {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => (Ipv4Addr::LOCALHOST, listen.port()).into(),
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => (Ipv6Addr::LOCALHOST, listen.port()).into(),
+        IpAddr::V4(_) | IpAddr::V6(_) => listen,
     }
 }
 

@@ -97,6 +97,7 @@ impl Moves {
             credentials,
             series: name.clone(),
             if_missing,
+            is_read_only: request.is_for_clone,
             isolation: dialer::isolation(&self.shared, &request.namespace),
         };
         let dialer = self.dialer.clone();

@@ -1,4 +1,4 @@
-//! The target of a move from backups: restores snapshots into the staging directory.
+//! The target of a restore or a clone: writes snapshots, or the current data of another volume, into the staging directory.
 //!
 //! **Invariant:** credentials stay in memory, and only until the copy is complete or the move has ended.
 
@@ -17,11 +17,15 @@ use super::repository::{in_repository, with_flag};
 use super::repository_process::{IfMissing, RepositoryProcess};
 use super::snapshot_tags::{TAG_ALLOCATED, TAG_LABEL, identity_of, to_proto};
 use super::store::MoveStore;
+use super::target::UNREACHABLE_MAX;
 use super::{Moves, conflict};
 use crate::drivers::volumes::metadata;
 
 /// Maximum number of prepared restores.
 const PREPARED_MAX: usize = 64;
+
+/// A clone, which any editor can request, is prepared only below this number.
+const PREPARED_FOR_CLONE_MAX: usize = PREPARED_MAX / 2;
 
 /// How long a prepared restore waits for its assignment.
 const ASSIGNMENT_WAIT_MAX: DurationMs = DurationMs::secs(300);
@@ -55,10 +59,12 @@ impl Moves {
         for volume in request.volumes {
             let source = volume.repository.unwrap_or_default();
             let read = self.clone().find_snapshot(source.clone(), volume.snapshot);
-            let (_, snapshot) = self
-                .restore_readers
-                .run(&source.namespace, &source.volume, read)
-                .await?;
+            let readers = if source.is_for_clone {
+                &self.readers
+            } else {
+                &self.restore_readers
+            };
+            let (_, snapshot) = readers.run(&source.namespace, &source.volume, read).await?;
             found.push(to_proto(&snapshot));
             snapshots.push(ChosenSnapshot {
                 source,
@@ -68,8 +74,10 @@ impl Moves {
         }
         let prepared_at = self.shared.clock.now();
         let mut restores = self.restores();
-        if restores.len() >= PREPARED_MAX {
-            let reason = format!("the node has {PREPARED_MAX} unfinished restores: try again later");
+        let is_clone = snapshots.iter().any(|chosen| chosen.source.is_for_clone);
+        let max = if is_clone { PREPARED_FOR_CLONE_MAX } else { PREPARED_MAX };
+        if restores.len() >= max {
+            let reason = format!("the node has {max} unfinished restores: try again later");
             return refused(ErrorCode::Exhausted, reason);
         }
         restores.insert(id, PreparedRestore { prepared_at, snapshots });
@@ -101,14 +109,11 @@ impl Moves {
     /// Restores all snapshots from scratch, and makes the copies durable.
     pub(super) async fn restore(&self, transfer: &Transfer, cancel: &CancellationToken) -> Result<(), ApiError> {
         let snapshots = self.prepared_snapshots(transfer)?;
-        match transfer.is_in_place() {
-            true => drop(self.check_movable(transfer).await?),
-            false => self.check_names(transfer).await?,
-        }
-        self.save(transfer, CopyState::Copying).await?;
-        self.report(transfer, Some(CopyState::Copying), None);
-        self.fetch_images(transfer, cancel).await?;
-        let names: Vec<String> = snapshots.iter().map(|chosen| chosen.source.volume.clone()).collect();
+        self.begin_restore(transfer, cancel).await?;
+        let names: Vec<String> = snapshots
+            .iter()
+            .map(|chosen| transfer.name_on_target(&chosen.source.volume).to_string())
+            .collect();
         let prepare = move |store: &MoveStore, transfer: &Transfer| {
             store.remove_copies(transfer)?;
             store.prepare(transfer, &names)
@@ -119,6 +124,28 @@ impl Moves {
         for chosen in snapshots {
             self.restore_volume(transfer, chosen, cancel).await?;
         }
+        self.complete_restore(transfer).await
+    }
+
+    /// Copies the current data of a clone's source with the passes of a standby copy, and makes the copy durable.
+    pub(super) async fn clone_current(&self, transfer: &Transfer, cancel: &CancellationToken) -> Result<(), ApiError> {
+        self.begin_restore(transfer, cancel).await?;
+        self.copy_live(transfer, UNREACHABLE_MAX, cancel).await?;
+        self.copy_frozen(transfer, cancel).await?;
+        self.complete_restore(transfer).await
+    }
+
+    async fn begin_restore(&self, transfer: &Transfer, cancel: &CancellationToken) -> Result<(), ApiError> {
+        match transfer.is_in_place() {
+            true => drop(self.check_movable(transfer).await?),
+            false => self.check_names(transfer).await?,
+        }
+        self.save(transfer, CopyState::Copying).await?;
+        self.report(transfer, Some(CopyState::Copying), None);
+        self.fetch_images(transfer, cancel).await
+    }
+
+    async fn complete_restore(&self, transfer: &Transfer) -> Result<(), ApiError> {
         let now = self.shared.clock.wall();
         let publish = move |store: &MoveStore, transfer: &Transfer| store.publish(transfer, now);
         self.on_disk(transfer, "complete the copy", publish).await?;
@@ -133,10 +160,8 @@ impl Moves {
                 "the target's agent has restarted and lacks the repository's credentials: run the restore again";
             return Err(conflict(transfer, reason.to_string()));
         };
-        match snapshots
-            .iter()
-            .find(|chosen| !transfer.includes(&chosen.source.volume))
-        {
+        let read = transfer.to_read();
+        match snapshots.iter().find(|chosen| !read.includes(&chosen.source.volume)) {
             Some(chosen) => Err(conflict(
                 transfer,
                 format!("{} is not part of the restore", chosen.source.volume),
@@ -151,17 +176,20 @@ impl Moves {
         chosen: ChosenSnapshot,
         cancel: &CancellationToken,
     ) -> Result<(), ApiError> {
-        let name = chosen.source.volume.clone();
+        let name = transfer.name_on_target(&chosen.source.volume).to_string();
         let is_csi = !chosen.source.csi_volume.is_empty();
         let found = self.clone().find_snapshot(chosen.source, chosen.id).await;
         let (repository, snapshot) = found.map_err(|error| not_restored(transfer, &name, &error))?;
         let labels = labels(&snapshot);
         let dir = self.store.staged(transfer, &name);
         let identity = identity_of(&snapshot).map(String::from);
-        let create = move |_: &MoveStore, _: &Transfer| {
-            metadata::write_restored(&dir, &labels, identity.as_deref())?;
-            if is_csi {
-                MoveStore::mark_for_csi(&dir)?;
+        let create = move |_: &MoveStore, transfer: &Transfer| {
+            // A clone takes only the files from its source.
+            if transfer.clone_of.is_none() {
+                metadata::write_restored(&dir, &labels, identity.as_deref())?;
+                if is_csi {
+                    MoveStore::mark_for_csi(&dir)?;
+                }
             }
             std::fs::create_dir(dir.join("_data"))?;
             Ok(dir.join("_data"))

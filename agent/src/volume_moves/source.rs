@@ -1,7 +1,7 @@
 //! The source of a move: checks and seals the volumes, and serves them to the target.
 //!
 //! **Invariant:** a volume is served only to the agent that the current assignment names as its target, and a final pass only for as
-//! long as the volume is sealed for that move, or frozen for that standby copy.
+//! long as the volume is sealed for that move, or frozen for that standby copy or clone.
 
 use std::num::NonZeroU64;
 
@@ -135,11 +135,12 @@ impl Moves {
         Ok(volume_users::names(replicas.into_iter()))
     }
 
-    /// Returns the assignment if the request may be served now.
+    /// Returns the assignment, with the transfer [that is read](Transfer::to_read), if the request may be served now.
     fn permission(&self, access: &Access) -> Result<Option<MoveAssignment>, ApiError> {
-        let Some(assignment) = self.assignment(access.id) else {
+        let Some(mut assignment) = self.assignment(access.id) else {
             return Ok(None);
         };
+        assignment.transfer = assignment.transfer.to_read();
         let transfer = &assignment.transfer;
         let phase = assignment.phase;
         let state = self.state(access.id);
@@ -150,14 +151,15 @@ impl Moves {
         let is_served = match transfer.origin {
             Origin::Source if access.is_final => phase == MovePhase::Finalizing && state == Some(CopyState::Sealed),
             Origin::Source => phase.is_cancellable() && matches!(state, Some(CopyState::Offered | CopyState::Sealed)),
-            Origin::Standby if access.is_final && !is_frozen => {
+            Origin::Backup | Origin::Adopted if transfer.cloned_node().is_none() => {
+                return Err(denied(access.id, "this move does not read from the source"));
+            }
+            Origin::Standby | Origin::Backup | Origin::Adopted if access.is_final && !is_frozen => {
                 let reason = "the users of the volumes are not frozen";
                 return Err(conflict(transfer, reason.to_string()));
             }
             Origin::Standby => phase == MovePhase::Standby,
-            Origin::Backup | Origin::Adopted => {
-                return Err(denied(access.id, "this move does not read from the source"));
-            }
+            Origin::Backup | Origin::Adopted => phase == MovePhase::Copying,
         };
         Ok(is_served.then_some(assignment))
     }
@@ -235,6 +237,10 @@ impl Moves {
             Ok(volumes)
         };
         let mut volumes = self.on_disk(&transfer, "read the metadata", read).await?;
+        if transfer.clone_of.is_some() {
+            // With the lineage, the target's node could pass its clone off as a copy of this volume.
+            volumes.iter_mut().for_each(|volume| volume.files.clear());
+        }
         for volume in volumes.iter_mut().filter(|_| !request.is_final) {
             let data = self.store.volume(&volume.name).join("_data");
             let measure = move |control: &Control| gantry_volume_sync::measure(&data, control);

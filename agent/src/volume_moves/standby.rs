@@ -1,4 +1,4 @@
-//! Standby copies: the target's loop, and the freeze that the source holds for its final passes.
+//! Standby copies: the target's loop, and the freeze that the source holds for its final passes. A clone uses the same freeze.
 //!
 //! **Invariant:** a copy is published only after the source has confirmed that its users were frozen throughout the final passes.
 
@@ -133,7 +133,7 @@ impl Moves {
     }
 
     /// Runs the final passes while the source holds a freeze. Returns the volumes and the time of the freeze.
-    async fn copy_frozen(
+    pub(super) async fn copy_frozen(
         &self,
         transfer: &Transfer,
         cancel: &CancellationToken,
@@ -196,8 +196,9 @@ impl Moves {
             is_final: false,
         };
         let transfer = self.admit(&access).await?.transfer;
-        if transfer.origin != Origin::Standby {
-            return Err(denied(access.id, "the move is not a standby copy"));
+        let is_standby = transfer.origin == Origin::Standby;
+        if !is_standby && transfer.cloned_node().is_none() {
+            return Err(denied(access.id, "the move is neither a standby copy nor a clone"));
         }
         let scope = Scope {
             names: transfer.names.iter().cloned().collect(),
@@ -214,10 +215,11 @@ impl Moves {
             frozen.thaw().await.map_err(&failed)?;
             return Err(denied(access.id, "the users were frozen too recently"));
         }
-        // While nothing writes, so that a disk with this checkpoint has all that the copy gets.
-        if let Err(error) = self
-            .on_disk(&moved, "list the volumes", MoveStore::raise_checkpoints)
-            .await
+        // While nothing writes, so that a disk with this checkpoint has all that the copy gets. A clone is no copy of this lineage.
+        if is_standby
+            && let Err(error) = self
+                .on_disk(&moved, "list the volumes", MoveStore::raise_checkpoints)
+                .await
         {
             frozen.thaw().await.map_err(&failed)?;
             return Err(error);

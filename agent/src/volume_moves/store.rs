@@ -374,11 +374,26 @@ impl MoveStore {
         let file_system = File::open(&work)?;
         if transfer.is_in_place() {
             for name in names_in(&work.join("volumes"))? {
+                if transfer.clone_of.is_some() {
+                    self.write_clone_metadata(transfer, &name)?;
+                }
                 fs::write(self.staged(transfer, &name).join(RESTORED_BY), transfer.id.to_string())?;
             }
         }
         fs::write(work.join(TAKEN_AT), taken_at.millis().to_string())?;
         Ok(syncfs(file_system)?)
+    }
+
+    /// Gives a clone the labels and the uid of the volume that it replaces. It thus stays in that volume's project, continues that
+    /// volume's backups, and is unrelated to every copy of its source.
+    fn write_clone_metadata(&self, transfer: &Transfer, name: &str) -> io::Result<()> {
+        let replaced = self.volume(name);
+        let uid = metadata::stored_lineage(&replaced)?.map(|lineage| lineage.uid.to_string());
+        metadata::write_restored(
+            &self.staged(transfer, name),
+            &metadata::labels(&replaced)?,
+            uid.as_deref(),
+        )
     }
 
     /// Flushes the copies and their metadata, and records that they are complete. The same flush covers their next lineages, because

@@ -256,12 +256,7 @@ impl<'a> Round<'a> {
             is_final: self.is_final(),
         };
         let volumes = self.call(self.client()?.describe_move(request)).await?.volumes;
-        let names: Vec<String> = volumes.iter().map(|volume| volume.name.clone()).collect();
-        let is_foreign = |name: &&String| !self.transfer.includes(name) || name.contains('/') || name.starts_with('.');
-        if let Some(name) = names.iter().find(is_foreign) {
-            let reason = format!("the source offers the volume {name:?}, which is not part of the move");
-            return Err(conflict(self.transfer, reason));
-        }
+        let names = self.names_on_target(&volumes)?;
         if self.transfer.origin == Origin::Standby {
             self.moves.check_offer(self.transfer, &volumes).await?;
         }
@@ -292,12 +287,29 @@ impl<'a> Round<'a> {
         Ok((volumes, sent))
     }
 
+    /// Returns the names that the offered volumes get. Fails if they are not those of the transfer.
+    fn names_on_target(&self, offered: &[MovedVolume]) -> Result<Vec<String>, ApiError> {
+        let read = self.transfer.to_read();
+        let names = offered.iter().map(|volume| volume.name.as_str());
+        let is_foreign = |name: &&str| !read.includes(name) || name.contains('/') || name.starts_with('.');
+        if let Some(name) = names.clone().find(is_foreign) {
+            let reason = format!("the source offers the volume {name:?}, which is not part of the move");
+            return Err(conflict(self.transfer, reason));
+        }
+        if let Some(cloned) = self.transfer.clone_of.as_ref().filter(|_| offered.is_empty()) {
+            return Err(conflict(self.transfer, format!("{cloned} has no data on its node")));
+        }
+        Ok(names
+            .map(|name| self.transfer.name_on_target(name).to_string())
+            .collect())
+    }
+
     fn is_final(&self) -> bool {
         matches!(self.pass, Pass::Final)
     }
 
     pub(super) fn client(&self) -> Result<NodeAgentClient<CheckedChannel>, ApiError> {
-        let client = self.moves.client(self.transfer.source);
+        let client = self.moves.client(self.transfer.to_read().source);
         client.ok_or_else(|| ApiError::unavailable("source", "the address of the source is unknown"))
     }
 
@@ -331,8 +343,8 @@ impl<'a> Round<'a> {
         let stream = CallStream::new(incoming, outgoing, Piece::Data, self.cancel.clone());
         let store = &self.moves.store;
         let transfer = self.transfer;
-        let staging = store.staged(transfer, name).join("_data");
-        let index = store.index(transfer, name);
+        let staging = store.staged(transfer, transfer.name_on_target(name)).join("_data");
+        let index = store.index(transfer, transfer.name_on_target(name));
         let receive = move |control: &Control| gantry_volume_sync::receive(stream, &staging, &index, control);
         let report = controlled(control.clone(), self.cancel, receive).await;
         let report = report.map_err(|error| transfer_error(name, &error))?;

@@ -1,8 +1,8 @@
 //! The permissions of the calls that move, back up and restore volumes. The invariant of `requests` applies.
 
 use gantry_auth::Scope;
-use gantry_auth::resource::{NODES, NODES_PROXY, VOLUMES_SNAPSHOTS};
-use gantry_auth::verb::{CREATE, LIST, UPDATE};
+use gantry_auth::resource::{NODES, NODES_PROXY, REPLICAS_EXEC, SERVICES, VOLUMES_SNAPSHOTS};
+use gantry_auth::verb::{CREATE, GET, LIST, UPDATE};
 use gantry_model::resource::Kind;
 use gantry_proto::api;
 
@@ -15,6 +15,13 @@ pub fn move_volume(request: api::MoveVolumeRequest) -> Derived {
 
 pub fn cancel_volume_move(request: api::CancelVolumeMoveRequest) -> Derived {
     Ok(on_volume_move(&request.namespace, &request.volume))
+}
+
+pub fn get_volume_move(request: api::GetVolumeMoveRequest) -> Derived {
+    Ok(match request.namespace.as_str() {
+        "" => Requirement::new(GET, Kind::Volume.plural(), Scope::Cluster),
+        namespace => Requirement::new(GET, SERVICES, Scope::of(namespace)),
+    })
 }
 
 pub fn adopt_volume(request: api::AdoptVolumeRequest) -> Derived {
@@ -44,6 +51,15 @@ pub fn restore_volume(request: api::RestoreVolumeRequest) -> Derived {
         requirement.add(UPDATE, NODES, Scope::Cluster);
     }
     Ok(requirement)
+}
+
+/// The handler requires the same permissions in the other namespaces that mount the volumes.
+pub fn clone_volume(request: api::CloneVolumeRequest) -> Derived {
+    let (namespace, volume) = qualify(&request.namespace, &request.volume);
+    let (source_namespace, _) = qualify(&request.source_namespace, &request.source_volume);
+    let mut requirement = Requirement::new(UPDATE, SERVICES, Scope::of(namespace));
+    requirement.add(CREATE, REPLICAS_EXEC, Scope::of(source_namespace));
+    Ok(requirement.targeting(volume))
 }
 
 pub fn promote_volume(request: api::PromoteVolumeRequest) -> Derived {

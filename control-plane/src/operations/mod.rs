@@ -49,6 +49,7 @@ pub mod tokens;
 mod users;
 pub mod version;
 pub mod volume_backups;
+pub mod volume_clones;
 pub mod volume_moves;
 pub mod volume_recovery;
 pub mod webhook_client;

@@ -40,7 +40,7 @@ const RECORD_POLLS_MAX: usize = 24;
 
 /// Waits until the records in the namespace of a volume have followed their attachments, so that a request right after a replica's start
 /// finds the volume on its node.
-async fn await_csi_records(context: &Context, namespace: &str, volume: &str) {
+pub(super) async fn await_csi_records(context: &Context, namespace: &str, volume: &str) {
     let (namespace, _) = lookup::qualify(namespace, volume);
     let is_selected = |other: &Name| lookup::is_within(other, namespace);
     for _ in 0..RECORD_POLLS_MAX {
@@ -136,6 +136,16 @@ pub async fn list(context: &Context, request: &api::VolumeBackupRequest) -> Resu
     Ok(api::VolumeSnapshots { snapshots })
 }
 
+/// Returns the series of a volume's policy, or else the one that [`list`] shows for its name.
+pub(super) fn find_series(state: &State, namespace: &str, name: &str) -> Result<BackupSeries, ApiError> {
+    let record = match find_volume(state, namespace, name) {
+        Err(ambiguous) if ambiguous.code != ErrorCode::NotFound => return Err(ambiguous),
+        record => record,
+    };
+    let current = record.and_then(|record| volume_backups::series(state, record));
+    current.or_else(|error| former_series(state, namespace, name).cloned().ok_or(error))
+}
+
 /// Returns where the snapshots of a volume with this name were last, even if it has been deleted.
 fn former_series<'a>(state: &'a State, namespace: &str, name: &str) -> Option<&'a BackupSeries> {
     let (namespace, name) = lookup::qualify(namespace, name);
@@ -200,7 +210,14 @@ pub async fn restore(
     drop(state);
 
     let id = MoveId(context.env.random_u64());
-    let snapshots = volume_backups::prepare_restore(context, &node, id, volumes).await?;
+    let prepared = volume_backups::prepare_restore(context, &node, id, volumes).await;
+    let snapshots =
+        prepared.map_err(
+            |error| match error.code == ErrorCode::NotFound && !request.snapshot.is_empty() {
+                true => error.hint("for a snapshot of another volume, add `--from NAMESPACE/VOLUME`"),
+                false => error,
+            },
+        )?;
     let oldest = snapshots.iter().map(|snapshot| Timestamp(snapshot.taken_at_ms)).min();
     let oldest = oldest.ok_or_else(|| ApiError::internal(&object, "the node selected no snapshot"))?;
     let decide = |state: &State| {

@@ -158,14 +158,22 @@ fn find_unconfirmed(state: &State, namespace: &str, name: &str) -> Option<Volume
     None
 }
 
-/// Serves `Cluster.GetVolumeMove`.
+/// Returns the progress of any move.
 pub async fn get(context: &Context, id: MoveId) -> Result<api::VolumeMoveReply, ApiError> {
+    get_within(context, id, "").await
+}
+
+/// Serves `Cluster.GetVolumeMove`. With a namespace it finds only clones into that, since other moves can span namespaces.
+pub async fn get_within(context: &Context, id: MoveId, namespace: &str) -> Result<api::VolumeMoveReply, ApiError> {
     let state = context.raft.linearizable().await?;
     let missing = || {
         ApiError::not_found(format!("volume move {id}"), "not found")
             .hint("a move is kept for an hour after its end; see `gantry events`")
     };
-    Ok(reply(&state, state.volume_move(id).ok_or_else(missing)?))
+    let found = state.volume_move(id).filter(|record| {
+        namespace.is_empty() || (record.transfer.clone_of.is_some() && record.namespace.as_str() == namespace)
+    });
+    Ok(reply(&state, found.ok_or_else(missing)?))
 }
 
 fn reply(state: &State, volume_move: &VolumeMove) -> api::VolumeMoveReply {

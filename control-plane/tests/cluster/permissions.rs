@@ -497,6 +497,24 @@ fn administration(table: &mut Table) {
         CLUSTER_VIEWERS,
         message!(api::GetVolumeMoveRequest { id: MISSING }),
     );
+    let own_move = message!(api::GetVolumeMoveRequest {
+        id: MISSING,
+        namespace: SHOP
+    });
+    table.add("GetVolumeMove", VIEWERS, own_move);
+    for (volume, source, admitted) in [
+        (MISSING, MISSING, EDITORS),
+        ("elsewhere/missing", MISSING, CLUSTER_EDITORS),
+        (MISSING, "elsewhere/missing", CLUSTER_EDITORS),
+    ] {
+        let request = message!(api::CloneVolumeRequest {
+            namespace: SHOP,
+            volume: volume,
+            source_namespace: SHOP,
+            source_volume: source
+        });
+        table.add("CloneVolume", admitted, request);
+    }
     let methods = "MoveVolume AdoptVolume CancelVolumeMove RestoreVolume PromoteVolume UpdateNode RemoveNode RevokeTokens \
         RevokeRegistryToken RevokeIdentity";
     table.add(methods, CLUSTER_ADMINS, message!(api::VolumeRequest { name: MISSING }));

@@ -1,5 +1,6 @@
 //! Users with roles: what they can do with the CLI and with other gRPC clients, and what the audit log records of it.
 
+mod clones;
 mod images;
 mod isolated;
 mod layers;

@@ -191,6 +191,7 @@ fn reserved_volumes_and_old_copies_cannot_be_mounted() {
         names: ["db".to_string()].into(),
         prefixes: BTreeSet::new(),
         adopted: BTreeMap::new(),
+        clone_of: None,
     };
     let mount = |name: &str| volumes.ensure_named(&owner(), name, None).map(drop);
     volumes.gate().set_reserved(&transfer, true);

@@ -70,6 +70,8 @@ pub(in crate::volume_moves) struct Open {
     /// The volume's name.
     pub series: String,
     pub if_missing: IfMissing,
+    /// Whether an existing repository is opened so that nothing can change it.
+    pub is_read_only: bool,
     /// Set if the volume's namespace is isolated.
     pub isolation: Option<(Name, Isolation)>,
 }
@@ -104,6 +106,7 @@ impl Job for Open {
         }
         let location = self.location.parse().map_err(reply)?;
         let repository = match self.if_missing {
+            IfMissing::Fail if self.is_read_only => Repository::open_read_only(&location, &self.credentials, &dialer),
             IfMissing::Fail => Repository::open(&location, &self.credentials, &dialer),
             IfMissing::Create => Repository::open_or_create(&location, &self.credentials, &dialer),
         };

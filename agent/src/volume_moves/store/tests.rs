@@ -1,6 +1,7 @@
 //! Tests of the files of moves, which reload the store at each point where an agent can crash.
 
-use gantry_model::NodeId;
+use gantry_model::volume_move::CloneSource;
+use gantry_model::{Name, NodeId};
 
 use super::*;
 
@@ -13,6 +14,7 @@ fn transfer() -> Transfer {
         names: ["a".to_string(), "b".to_string()].into(),
         prefixes: Default::default(),
         adopted: BTreeMap::new(),
+        clone_of: None,
     }
 }
 
@@ -187,6 +189,37 @@ fn a_partly_removed_copy_is_not_complete() {
     assert_eq!(loaded(&store), (CopyState::Synced, Some(2)));
     store.forget(&transfer).unwrap();
     assert_eq!(states(&store), []);
+}
+
+#[test]
+fn a_clone_has_the_identity_of_the_volume_that_it_replaces() {
+    let dir = tempfile::tempdir().unwrap();
+    let source = CloneSource {
+        namespace: Name::new("live").unwrap(),
+        volume: "live_data".to_string(),
+        node: None,
+    };
+    let transfer = Transfer {
+        clone_of: Some(Box::new(source)),
+        ..in_place()
+    };
+    let store = MoveStore::new(dir.path());
+    let labels = BTreeMap::from([("project".to_string(), "staging".to_string())]);
+    fs::create_dir_all(store.volume("a")).unwrap();
+    metadata::write_restored(&store.volume("a"), &labels, None).unwrap();
+    let former = metadata::lineage(&store.volume("a")).unwrap();
+    fill(&store, &transfer, "cloned");
+    let foreign = metadata::lineage(&store.staged(&transfer, "a")).unwrap();
+    store.publish(&transfer, Timestamp(1)).unwrap();
+    store.activate(&transfer, &[]).unwrap();
+
+    let clone = metadata::lineage(&store.volume("a")).unwrap();
+    assert_eq!(content(&store.volume("a")), "cloned");
+    assert_eq!(metadata::labels(&store.volume("a")).unwrap(), labels);
+    assert_eq!(clone.uid, former.uid);
+    assert!(clone.supersedes(&former) && !clone.includes(&foreign));
+    let old = store.volume(&CopyKind::Old.copy_name(transfer.id, "a"));
+    assert_eq!(metadata::lineage(&old).unwrap(), former);
 }
 
 #[test]

@@ -84,7 +84,7 @@ pub fn repository(state: &State, record: &VolumeRecord) -> Result<VolumeReposito
 }
 
 /// Returns the series that a volume's policy selects. Its repository is empty if none is known.
-fn series(state: &State, record: &VolumeRecord) -> Result<BackupSeries, ApiError> {
+pub fn series(state: &State, record: &VolumeRecord) -> Result<BackupSeries, ApiError> {
     let (namespace, policy) = policy(state, record)?;
     let location = policy.location();
     Ok(BackupSeries {
@@ -118,6 +118,7 @@ pub fn repository_of(state: &State, series: &BackupSeries) -> Result<VolumeRepos
         credentials: Some(credentials.map_err(|error| secret_error(ErrorCode::Invalid, error.to_string()))?),
         id: series.repository.clone(),
         namespace: series.namespace.to_string(),
+        is_for_clone: false,
     })
 }
 

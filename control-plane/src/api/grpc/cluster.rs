@@ -31,8 +31,8 @@ use crate::context::{Context, Cost};
 use crate::membership::identities;
 use crate::operations::{
     applications, csi_volumes, deletion, events, exec, explain, image_removal, image_transfer, lists, logs, machines,
-    members, nodes, plan, releases, services, settings, suspension, tags, tokens, volume_backups, volume_moves,
-    volume_recovery, workloads,
+    members, nodes, plan, releases, services, settings, suspension, tags, tokens, volume_backups, volume_clones,
+    volume_moves, volume_recovery, workloads,
 };
 
 /// The cluster API of one server.
@@ -270,9 +270,10 @@ impl Cluster for ClusterService {
     }
 
     async fn get_volume_move(&self, request: Request<api::GetVolumeMoveRequest>) -> RpcResult<api::VolumeMoveReply> {
-        let id = gantry_model::MoveId::from_proto(request.into_inner().id);
+        let request = request.into_inner();
+        let id = gantry_model::MoveId::from_proto(request.id);
         let id = id.map_err(|error| from_error(&error.within("id").into()))?;
-        respond(volume_moves::get(&self.context, id).await)
+        respond(volume_moves::get_within(&self.context, id, &request.namespace).await)
     }
 
     async fn back_up_volume(&self, request: Request<api::VolumeBackupRequest>) -> RpcResult<api::VolumeBackupReply> {
@@ -292,6 +293,10 @@ impl Cluster for ClusterService {
 
     async fn restore_volume(&self, request: Request<api::RestoreVolumeRequest>) -> RpcResult<api::RestoreVolumeReply> {
         respond(volume_backups::restore(&self.context, request.get_ref()).await)
+    }
+
+    async fn clone_volume(&self, request: Request<api::CloneVolumeRequest>) -> RpcResult<api::RestoreVolumeReply> {
+        respond(volume_clones::start(&self.context, request.get_ref()).await)
     }
 
     async fn promote_volume(&self, request: Request<api::PromoteVolumeRequest>) -> RpcResult<api::VolumeMoveReply> {

@@ -100,12 +100,13 @@ impl State {
         self.node(node)?.move_report(id)
     }
 
-    /// The moves that a node is assigned.
+    /// The moves that a node is assigned. That of a clone lets the node serve the cloned volume, and ends with the phase `Copying`.
     #[must_use]
     pub fn move_assignments(&self, node: NodeId) -> Vec<MoveAssignment> {
-        let own = self
-            .volume_moves()
-            .filter(|volume_move| volume_move.transfer.role_of(node).is_some());
+        let own = self.volume_moves().filter(|volume_move| {
+            let is_read = volume_move.phase == MovePhase::Copying && volume_move.transfer.cloned_node() == Some(node);
+            is_read || volume_move.transfer.role_of(node).is_some()
+        });
         let needed = own
             .filter(|volume_move| !volume_move.phase.has_ended() || self.move_report(node, volume_move.id()).is_some());
         let assignment = |volume_move: &VolumeMove| {

@@ -78,7 +78,7 @@ const MODULES: &[(&str, &str)] = &[
     (DOCKER, "docker docker_context engine containers"),
     (
         VOLUMES,
-        "volume volumes claims copies moves volume_move volume_moves node_volumes volume_backups volume_users",
+        "volume volumes claims copies moves volume_move volume_moves volume_clones node_volumes volume_backups volume_users",
     ),
     (INGRESS, "ingress ingress_nodes gateway route routes"),
     (BUILDER, "build builds dockerfiles"),

@@ -1,6 +1,7 @@
 //! The volumes of services, and their moves and backups.
 
-use gantry_model::{ApiError, MoveId};
+use gantry_model::ApiError;
+use gantry_model::volume_move::VolumeMove;
 use gantry_proto::api::summaries_client::SummariesClient;
 use gantry_proto::api::{self, SummariesRequest, VolumeSummaries, VolumeSummary, Window};
 use gantry_rpc::{Idempotency, WithLimits};
@@ -41,9 +42,20 @@ impl Client {
         reply_of(reply)
     }
 
+    /// Starts to replace a volume with the data of another. The server limits the wait for a repository.
+    pub async fn clone_volume(&self, request: api::CloneVolumeRequest) -> Result<api::RestoreVolumeReply, ApiError> {
+        let reply = self.connect().await?.clone_volume(request).await;
+        reply_of(reply)
+    }
+
     /// Returns the progress of a move. Like a watch, it waits for an election or a server that restarts.
-    pub async fn volume_move(&self, id: MoveId) -> Result<api::VolumeMoveReply, ApiError> {
-        let request = api::GetVolumeMoveRequest { id: id.to_string() };
+    pub async fn volume_move(&self, known: &VolumeMove) -> Result<api::VolumeMoveReply, ApiError> {
+        // The user who has started a clone may have no rights outside its namespace.
+        let namespace = known.transfer.clone_of.as_ref().map(|_| known.namespace.to_string());
+        let request = api::GetVolumeMoveRequest {
+            id: known.id().to_string(),
+            namespace: namespace.unwrap_or_default(),
+        };
         let get = || self.cluster().get_volume_move(&request);
         RECONNECT.retry(is_transient, get).await
     }

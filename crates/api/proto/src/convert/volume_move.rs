@@ -4,7 +4,8 @@ use gantry_model::object::BackupObstacle;
 use gantry_model::spec::{BackupPolicy, Retention, StandbyPolicy, VolumePolicy};
 use gantry_model::volume_copy::{CopyKind, Lineage, VolumeCopy};
 use gantry_model::volume_move::{
-    AdoptedCopy, CopyState, MoveAssignment, MovePhase, MoveReport, Origin, ReplacedCopy, Transfer, VolumeMove,
+    AdoptedCopy, CloneSource, CopyState, MoveAssignment, MovePhase, MoveReport, Origin, ReplacedCopy, Transfer,
+    VolumeMove,
 };
 
 use crate::{api, internal};
@@ -18,6 +19,8 @@ message! { VolumeCopy => api::VolumeCopy }
 message! { ReplacedCopy => api::ReplacedCopy }
 
 message! { AdoptedCopy => api::AdoptedCopy }
+
+message! { CloneSource => api::CloneSource }
 
 message! { Transfer => api::Transfer }
 

@@ -148,7 +148,9 @@ impl Route {
                 Output::Pausable
             }
             // Each has its own connection to a node.
-            ("Engine", _) | ("Cluster", "BackUpVolume" | "ListVolumeSnapshots" | "RestoreVolume") => Output::Relayed,
+            ("Engine", _) | ("Cluster", "BackUpVolume" | "ListVolumeSnapshots" | "RestoreVolume" | "CloneVolume") => {
+                Output::Relayed
+            }
             _ if is_stream => Output::Relayed,
             _ => Output::Prompt,
         })

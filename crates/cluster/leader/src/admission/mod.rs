@@ -65,7 +65,7 @@ pub use removal::{leftovers, volume_deletion};
 pub use specs::images::require_project_files;
 pub(crate) use specs::{followed, images, services, update_cause};
 pub(crate) use storage::volumes;
-pub use storage::{empty_volumes, volume_adoption, volume_moves};
+pub use storage::{empty_volumes, volume_adoption, volume_clones, volume_moves};
 pub(crate) use versions::data;
 pub use versions::releases;
 

@@ -351,7 +351,11 @@ impl Subscriptions {
                 fanout.all_nodes.insert(AssignmentKey::Node);
             }
             (Some(Object::VolumeMove(record)), _) | (_, Some(Object::VolumeMove(record))) => {
-                for node in [record.transfer.source, record.transfer.target] {
+                let transfer = &record.transfer;
+                for node in [transfer.source, transfer.target]
+                    .into_iter()
+                    .chain(transfer.cloned_node())
+                {
                     fanout.of(node).keys.insert(AssignmentKey::Node);
                 }
             }

@@ -170,6 +170,9 @@ fn next_phase_of_replacement(view: &View<'_>, record: &VolumeMove) -> Result<Opt
         });
     }
     let is_complete = matches!(report.state, CopyState::Synced | CopyState::Staged);
+    if !is_complete && let Some(node) = record.transfer.cloned_node() {
+        check_node(state, record, node, "node of the cloned volume")?;
+    }
     if record.phase == MovePhase::Copying {
         return Ok((is_complete && stop_blocker(state, record).is_none()).then_some(MovePhase::Stopping));
     }

@@ -274,6 +274,7 @@ mod tests {
                 names: [format!("data{id}")].into(),
                 prefixes: Default::default(),
                 adopted: Default::default(),
+                clone_of: None,
             };
             let record = record_of_orphan(&state, Timestamp(1), &transfer).unwrap();
             let transaction = writes::create(&state, record);

@@ -51,6 +51,7 @@ pub(crate) fn new_move(
             names: group.names,
             prefixes: group.prefixes,
             adopted: BTreeMap::new(),
+            clone_of: None,
         },
         keys: group.keys,
         namespace: volume.user.namespace.clone(),
@@ -281,6 +282,9 @@ fn describe_replacement(state: &State, record: &VolumeMove) -> String {
     let transfer = &record.transfer;
     let target = name_or_empty(state, transfer.target);
     let source = name_or_empty(state, transfer.source);
+    if let Some(cloned) = &transfer.clone_of {
+        return format!("{transfer} replaced on node {target} by a clone of {cloned}");
+    }
     if has_every_write(state, record) {
         return format!(
             "{transfer} replaced on node {target} by a standby copy with every write until the shutdown of node {source}"

@@ -418,6 +418,7 @@ pub fn objects() -> Vec<Object> {
     let transfer = json!({
         "id": MoveId(4), "source": NODE, "target": NodeId(2), "names": ["shop_data"], "prefixes": ["anon."],
         "origin": "standby", "adopted": { "shop_data": { "name": "shop_data", "generation": 2, "checkpoint": 3 } },
+        "clone_of": { "namespace": "live", "volume": "live_data", "node": NodeId(2) },
     });
     let lineage =
         json!({ "uid": MoveId(1), "generation": 2, "step": MoveId(4), "ancestors": [MoveId(1)], "recovery": AT });

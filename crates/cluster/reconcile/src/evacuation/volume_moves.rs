@@ -155,7 +155,10 @@ pub fn describe(state: &State, record: &VolumeMove) -> String {
     let phase = record.phase;
     match (transfer.origin, phase) {
         (Origin::Source, _) => format!("move of {transfer} to node {target}: {phase}{detail}"),
-        (Origin::Backup, _) => format!("restore of {transfer} on node {target}: {phase}{detail}"),
+        (Origin::Backup, _) => match &transfer.clone_of {
+            Some(source) => format!("clone of {source} into {transfer} on node {target}: {phase}{detail}"),
+            None => format!("restore of {transfer} on node {target}: {phase}{detail}"),
+        },
         (Origin::Adopted, _) => format!("adoption of the copy of {transfer} on node {target}: {phase}{detail}"),
         (Origin::Standby, MovePhase::Standby) => format!("standby copy of {transfer} on node {target}{detail}"),
         (Origin::Standby, MovePhase::Aborted) => {

@@ -16,7 +16,7 @@ use crate::limits::{
 use crate::object::{ClusterRecord, ImageRecord, NodeFacts, PREPARED_IMAGES_MAX};
 use crate::pools::{POOLS_MAX, ROUTED_NETWORKS_MAX};
 use crate::volume_copy::{ANCESTORS_MAX, CopyKind, RetiredName, VolumeCopy};
-use crate::volume_move::{MOVE_REPORTS_MAX, MOVE_VOLUMES_MAX, MoveReport};
+use crate::volume_move::{MOVE_REPORTS_MAX, MOVE_VOLUMES_MAX, MoveReport, Origin};
 use crate::{Digest, DurationMs, LONG_NAME_LENGTH_MAX};
 
 /// Checks the labels of a node, network, volume, config or secret.
@@ -153,6 +153,11 @@ fn check_move_report(at: Field<'_>, report: &MoveReport) {
     at.key("names").count(names.len() + prefixes.len(), MOVE_VOLUMES_MAX);
     if names.iter().chain(prefixes).any(|name| is_invalid_volume_name(name)) {
         at.key("names").reject("invalid volume name");
+    }
+    if report.transfer.clone_of.is_some()
+        && (report.transfer.origin != Origin::Backup || !report.transfer.is_in_place())
+    {
+        at.key("clone_of").reject("only a restore in place can be a clone");
     }
     at.key("total").size(report.total);
     at.key("copied").size(report.copied);

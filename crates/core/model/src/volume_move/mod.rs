@@ -1,4 +1,4 @@
-//! Moves of volumes between nodes: the stored record, what each node is assigned and what it reports. Restores and standby copies are
+//! Moves of volumes between nodes: the stored record, what each node is assigned and what it reports. Restores, clones and standby copies are
 //! moves whose data has another [`Origin`]. See `docs/design/volumes.md`.
 //!
 //! Out of scope: the leader's decisions (`leader`), and the transfer of files.
@@ -32,7 +32,8 @@ pub enum Origin {
     Source,
     /// From its last standby copy. The source takes no part until it retires its volumes.
     Standby,
-    /// From backups. The source is the target itself, or else takes no part until it retires its volumes.
+    /// From backups, or from the volume that it [clones](Transfer::clone_of). The source is the target itself, or else takes no part
+    /// until it retires its volumes.
     Backup,
     /// From copies that the target already has. The source is as for `Backup`.
     Adopted,
@@ -57,6 +58,29 @@ pub struct Transfer {
     /// For [`Origin::Adopted`]: each volume, with the target's copy that it becomes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub adopted: BTreeMap<String, AdoptedCopy>,
+    /// For a restore in place of one volume: the other volume whose data it gets.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub clone_of: Option<Box<CloneSource>>,
+}
+
+/// The volume that a clone reads. It is not one of the move's volumes, so nothing stops its users, binds it or changes its lineage.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CloneSource {
+    /// Its namespace.
+    pub namespace: Name,
+    /// Its name on its node, which also names its snapshots.
+    pub volume: String,
+    /// The node that serves its current data. If absent, the clone reads a snapshot.
+    pub node: Option<NodeId>,
+}
+
+impl fmt::Display for CloneSource {
+    /// Writes `volume shop/shop_data` or `a snapshot of volume shop/shop_data`.
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let part = if self.node.is_some() { "" } else { "a snapshot of " };
+        write!(formatter, "{part}volume {}/{}", self.namespace, self.volume)
+    }
 }
 
 /// A copy as it was when it was chosen for an adoption. It has no [step](Lineage::step), which the source must not learn.
@@ -126,6 +150,32 @@ impl Transfer {
     #[must_use]
     pub fn is_failover(&self) -> bool {
         self.origin != Origin::Source && !self.is_in_place()
+    }
+
+    /// Returns the node that serves the current data of a clone's source. It keeps no state for that, and so has no [role](Self::role_of).
+    #[must_use]
+    pub fn cloned_node(&self) -> Option<NodeId> {
+        self.clone_of.as_ref()?.node
+    }
+
+    /// Returns the transfer with the node and the names that the target reads. They differ only for a clone.
+    #[must_use]
+    pub fn to_read(&self) -> Self {
+        let mut read = self.clone();
+        if let Some(cloned) = &self.clone_of {
+            read.source = cloned.node.unwrap_or(self.source);
+            read.names = BTreeSet::from([cloned.volume.clone()]);
+        }
+        read
+    }
+
+    /// Returns the name that the target gives to a volume that it [reads](Self::to_read).
+    #[must_use]
+    pub fn name_on_target<'a>(&'a self, read: &'a str) -> &'a str {
+        self.clone_of
+            .as_ref()
+            .and(self.names.first())
+            .map_or(read, String::as_str)
     }
 
     /// Returns the node's part in the transfer, if it has one. A node that has both parts acts as the target.

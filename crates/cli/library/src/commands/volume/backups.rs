@@ -1,14 +1,16 @@
 //! `gantry volume backup`, `snapshots`, `restore` and `promote`.
 
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::Client;
 use gantry_env::{Env, System};
 use gantry_model::volume_move::VolumeMove;
-use gantry_model::{ByteSize, Timestamp, plural};
+use gantry_model::{ApiError, ByteSize, Timestamp, plural};
 use gantry_proto::Convert;
 use gantry_proto::api::{
-    PromoteVolumeRequest, RestoreVolumeRequest, VolumeBackupRequest, VolumeMoveReply, VolumeSnapshot,
+    CloneVolumeRequest, PromoteVolumeRequest, RestoreVolumeReply, RestoreVolumeRequest, VolumeBackupRequest,
+    VolumeMoveReply, VolumeSnapshot,
 };
 use serde_json::{Value, json};
 
@@ -65,8 +67,11 @@ pub struct ReplaceArgs {
 pub struct RestoreArgs {
     #[command(flatten)]
     replace: ReplaceArgs,
-    /// Snapshot ID from `gantry volume snapshots` [default: the latest]
-    #[arg(long, value_name = "ID")]
+    /// Clone this volume, such as shop/data; without --snapshot, its replicas are briefly frozen to copy its current data
+    #[arg(long, value_name = "VOLUME", conflicts_with_all = ["node", "force"])]
+    from: Option<String>,
+    /// Snapshot ID from `gantry volume snapshots`, or `latest` [default without --from: latest]
+    #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     snapshot: Option<String>,
     /// Node to restore it on [default: its own, unless that is down]
     #[arg(long, add = ArgValueCompleter::new(complete::nodes))]
@@ -144,30 +149,49 @@ pub async fn list(global: &Global, args: &VolumeArgs) -> Outcome {
     global.print_list(&table, "no snapshots found")
 }
 
-/// Replaces a volume with a snapshot.
+/// Replaces a volume with a snapshot, or with the data of another volume.
 pub async fn restore(global: &Global, args: &RestoreArgs) -> Outcome {
-    let (namespace, volume) = names::volume(global, &args.replace.volume)?;
-    let request = RestoreVolumeRequest {
-        namespace,
-        volume,
-        snapshot: args.snapshot.clone().unwrap_or_default(),
-        node: args.node.clone().unwrap_or_default(),
-        force: args.replace.force,
-    };
     let client = Client::open(global).await?;
-    let reply = client.restore_volume(request).await?;
+    let reply = start_restore(global, &client, args).await?;
     let describe = |snapshot: &VolumeSnapshot| {
         let id = short_id(&snapshot.id);
         let taken = taken(Timestamp(snapshot.taken_at_ms));
         format!("snapshot {id} of {}, {taken}", snapshot.volume)
     };
-    let origin: Vec<String> = reply.snapshots.iter().map(describe).collect();
+    let mut origin: Vec<String> = reply.snapshots.iter().map(describe).collect();
+    if let Some(source) = args.from.as_ref().filter(|_| origin.is_empty()) {
+        origin.push(format!("the current data of {source}"));
+    }
     let started = reply.started.unwrap_or_default();
     let last = match args.replace.detach {
         true => started,
         false => follow(&client, started).await?,
     };
     print(global, &last, &origin.join(" and "))
+}
+
+async fn start_restore(global: &Global, client: &Client, args: &RestoreArgs) -> Result<RestoreVolumeReply, ApiError> {
+    let (namespace, volume) = names::volume(global, &args.replace.volume)?;
+    let snapshot = args.snapshot.clone().unwrap_or_default();
+    let Some(source) = &args.from else {
+        let request = RestoreVolumeRequest {
+            namespace,
+            volume,
+            snapshot,
+            node: args.node.clone().unwrap_or_default(),
+            force: args.replace.force,
+        };
+        return client.restore_volume(request).await;
+    };
+    let (source_namespace, source_volume) = names::volume(global, source)?;
+    let request = CloneVolumeRequest {
+        namespace,
+        volume,
+        source_namespace,
+        source_volume,
+        snapshot,
+    };
+    client.clone_volume(request).await
 }
 
 /// Replaces a volume with its standby copy.

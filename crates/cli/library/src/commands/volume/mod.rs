@@ -39,7 +39,7 @@ pub enum Command {
     Backup(backups::BackupArgs),
     /// List the backups of a volume
     Snapshots(backups::VolumeArgs),
-    /// Replace a volume with one of its backups, and restart its replicas
+    /// Replace a volume with one of its backups or with another volume's data, and restart its replicas
     Restore(backups::RestoreArgs),
     /// Replace the volume of a lost node with its standby copy
     Promote(backups::ReplaceArgs),

@@ -91,7 +91,7 @@ pub async fn follow(client: &Client, mut reply: VolumeMoveReply) -> Result<Volum
         }
         status.show(std::slice::from_ref(&reply.description));
         tokio::time::sleep(POLL_INTERVAL).await;
-        reply = client.volume_move(current.id()).await?;
+        reply = client.volume_move(&current).await?;
     }
 }
 

@@ -3,6 +3,7 @@
 pub mod empty_volumes;
 pub(super) mod left_volumes;
 pub mod volume_adoption;
+pub mod volume_clones;
 pub mod volume_moves;
 pub(super) mod volume_policies;
 pub(crate) mod volumes;

@@ -74,7 +74,7 @@ pub fn start(state: &State, now: Timestamp, id: MoveId, request: &MoveRequest) -
 }
 
 /// Returns the error for a request that the volume's situation does not allow.
-fn cannot(verb: &str, volume: &VolumeRecord, reason: impl Display) -> ApiError {
+pub(super) fn cannot(verb: &str, volume: &VolumeRecord, reason: impl Display) -> ApiError {
     ApiError::conflict(volume.describe(), format!("cannot {verb}: {reason}"))
 }
 
@@ -236,11 +236,7 @@ fn new_restore(state: &State, now: Timestamp, id: MoveId, request: &RestoreReque
     if let Some(obstacle) = crate::volumes::csi_backups::restore_obstacle(state, volume) {
         return Err(cannot("restore", volume, obstacle));
     }
-    if has_copy_to_choose(state, volume) {
-        let reason = "it is disputed, and its copies may be newer than its snapshots";
-        let hint = format!("first choose a copy with `{}`", copies::list_command(volume));
-        return Err(cannot("restore", volume, reason).hint(hint));
-    }
+    check_no_copy_to_choose(state, volume)?;
     let (group, target) = if state.is_ready(volume.node) {
         if request.target.is_some_and(|target| target != volume.node) {
             return Err(cannot("restore", volume, "its node is up, so it is restored there")
@@ -250,17 +246,31 @@ fn new_restore(state: &State, now: Timestamp, id: MoveId, request: &RestoreReque
     } else {
         restore_elsewhere(state, volume, request.target)?
     };
-    if let Some(current) = group.current_move(state) {
-        let reason = format!("it is part of the {}", describe(state, current));
-        return Err(
-            cannot("restore", volume, reason).hint("wait for its end, or cancel it with `gantry volume move --cancel`")
-        );
-    }
+    check_not_moving(state, volume, &group)?;
     let mut record = writes::new_move(state, now, id, (volume, group), target);
     record.transfer.origin = Origin::Backup;
     record.is_forced = request.is_forced;
     check_fenced(state, volume, &record)?;
     Ok(record)
+}
+
+/// Checks that no other move has any of the data that a restore of `volume` replaces.
+pub(super) fn check_not_moving(state: &State, volume: &VolumeRecord, group: &MoveGroup) -> Result<(), ApiError> {
+    let Some(current) = group.current_move(state) else {
+        return Ok(());
+    };
+    let reason = format!("it is part of the {}", describe(state, current));
+    Err(cannot("restore", volume, reason).hint("wait for its end, or cancel it with `gantry volume move --cancel`"))
+}
+
+/// Checks that a restore does not settle a dispute that a user should.
+pub(super) fn check_no_copy_to_choose(state: &State, volume: &VolumeRecord) -> Result<(), ApiError> {
+    if !has_copy_to_choose(state, volume) {
+        return Ok(());
+    }
+    let reason = "it is disputed, and its copies may be newer than its snapshots";
+    let hint = format!("first choose a copy with `{}`", copies::list_command(volume));
+    Err(cannot("restore", volume, reason).hint(hint))
 }
 
 /// Returns whether a recovery has left the volume disputed, and a node that is up has a current copy of it.

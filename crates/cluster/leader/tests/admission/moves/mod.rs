@@ -1,5 +1,6 @@
 //! Volume moves under crashes: exactly one copy is the volume, and a replica runs only on that one.
 
+mod clones;
 mod failover;
 mod machine;
 mod maintenance;
@@ -207,6 +208,7 @@ fn a_node_cannot_take_a_volume_by_reporting_a_move() {
         names: ["shop_data".to_string()].into(),
         prefixes: BTreeSet::new(),
         adopted: Default::default(),
+        clone_of: None,
     };
     let forged = MoveReport::new(transfer, CopyState::Activated);
     world.machines[other].reports.insert(MoveId(7), forged);

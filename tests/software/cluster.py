@@ -12,6 +12,7 @@ PATH = "/opt/python/bin:/usr/lib/postgresql/15/bin:/usr/local/bin:/usr/sbin:/usr
 
 class Cluster(clusters.Gantry):
     AGENTS = ("h2", "h3", "h4")
+    LAB_OPTIONS = ()
     root_file_system = staticmethod(upstream.root_file_system)
 
     def start(self):
@@ -38,6 +39,14 @@ class Cluster(clusters.Gantry):
 
     def get(self, *arguments):
         return json.loads(self.kubectl("get", *arguments, "-o", "json"))
+
+    def show_state(self):
+        for arguments in (["get", "pods", "-A", "-o", "wide"], ["events", "-A", "--types=Warning"]):
+            print(self.kubectl(*arguments, check=False))
+        for pod in self.get("pods", "-A")["items"]:
+            name = pod["metadata"]["name"]
+            log = self.kubectl("logs", "--namespace", pod["metadata"]["namespace"], name, "--all-containers", "--tail=25", check=False)
+            print(f"--- {name} ---\n{log}")
 
     def write(self, name, text):
         path = self.directory / name

@@ -130,3 +130,8 @@ def clustered_programs():
         run(["chroot", root, "sh", "-ec", "find /var/lib/mysql /var/lib/postgresql /var/lib/rabbitmq /var/lib/zookeeper -mindepth 1 -delete"])
 
     return debian_archive("clustered", CLUSTERED_PACKAGES, customize)
+
+
+def redis():
+    """Returns an archive with the packages of the Redis example and Python. It has no package sources, so installing them again succeeds."""
+    return debian_archive("redis", "apt,python3,redis-server", lambda root: (root / "etc/apt/sources.list").write_text(""))

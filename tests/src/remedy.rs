@@ -38,13 +38,16 @@ impl Cluster {
         });
     }
 
-    /// Waits until `doctor` has checked the volumes, and has no finding about them.
+    /// Waits until `doctor` has checked the volumes, and has no finding about them, except that their manifests ask for no copy.
     pub fn until_volumes_are_healthy(&self) {
         until("`doctor` has no finding about volumes", || {
             let report = self.gantry(&["doctor"]).out;
-            let is_healthy = report
-                .lines()
-                .any(|line| line.split_whitespace().take(2).eq(["ok", "volumes"]));
+            let mut lines = report.lines();
+            let check = lines.find(|line| line.split_whitespace().nth(1) == Some("volumes"));
+            let details = lines.take_while(|line| line.starts_with(' '));
+            let mut findings = details.filter(|line| line.trim_start().starts_with("- "));
+            let is_healthy = check.is_some_and(|line| !line.starts_with("unknown"))
+                && findings.all(|line| line.contains("has no backup or standby copy"));
             is_healthy.then_some(()).ok_or(report)
         });
     }

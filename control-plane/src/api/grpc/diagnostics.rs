@@ -5,6 +5,7 @@
 
 mod findings;
 mod isolation;
+mod volumes;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,13 +20,11 @@ use gantry_model::Timestamp;
 use gantry_model::assignment::{Assignment, AssignmentKey};
 use gantry_model::object::{Node, NodeStatus, Replica, Service};
 use gantry_model::phase::Phase;
-use gantry_model::spec::LocalKind;
-use gantry_proto::Convert;
 use gantry_proto::api::diagnostics_client::DiagnosticsClient;
 use gantry_proto::api::diagnostics_server::Diagnostics;
 use gantry_proto::api::{
     BrokenRoute, DiagnoseReply, DiagnoseRequest, Empty, FloatingAddressDiagnosis, GetFindingsReply, GetFindingsRequest,
-    MemberProbe, MemberReport, ReplicaDiagnosis, ServiceDiagnosis, StateComparison, VolumeDiagnosis, VolumeFinding,
+    MemberProbe, MemberReport, ReplicaDiagnosis, ServiceDiagnosis, StateComparison,
 };
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_raft::Member;
@@ -36,7 +35,6 @@ use tonic::{Code, Request, Response, Status};
 
 use super::summaries::failed_certificates;
 use super::{RpcResult, respond};
-use crate::agents::volume_backups;
 use crate::context::Context;
 use crate::operations::conditions::{leftover_taint, leftover_tenants};
 use crate::operations::members;
@@ -107,10 +105,10 @@ impl DiagnosticsService {
         let state = context.raft.state();
         reply.last_backup_at_ms = state.last_backup_at().map(|at| at.0);
         if request.servers {
-            reply.volumes = volumes(&state, context.env.now());
+            reply.volumes = volumes::protected(&state, context.env.now(), WORKLOADS_MAX);
             let failing = state.channels().filter(|channel| !channel.delivery.failure.is_empty());
             reply.failing_channels = failing.map(|channel| channel.name.to_string()).collect();
-            reply.volume_findings = volume_findings(&state);
+            reply.volume_findings = volumes::findings(&state, WORKLOADS_MAX);
             let now = context.env.now();
             reply.stored_time_lead_ms = state.latest_future_time(now).map_or(0, |at| at.since(now).0);
             reply.broken_routes = broken_routes(&state, now);
@@ -304,53 +302,6 @@ fn floating_addresses(state: &State) -> Vec<FloatingAddressDiagnosis> {
         Some(diagnosis)
     };
     state.all_claimants().filter_map(describe).take(WORKLOADS_MAX).collect()
-}
-
-fn volume_findings(state: &State) -> Vec<VolumeFinding> {
-    let mut findings = gantry_leader::volumes::retention::findings(state);
-    findings.extend(gantry_leader::attachments::findings(state));
-    findings.sort_by_key(|finding| !finding.is_blocking);
-    let encoded = findings.into_iter().map(|finding| VolumeFinding {
-        object: finding.object,
-        reason: finding.reason,
-        remedy: finding.remedy.text,
-        remedies: finding.remedy.remedies.to_proto(),
-        is_blocking: finding.is_blocking,
-    });
-    let pinned = state.services().filter_map(anonymous_pin_finding);
-    encoded.chain(pinned).take(WORKLOADS_MAX).collect()
-}
-
-/// Warns of a service with several replicas that only anonymous volumes pin, often through a `VOLUME` of its base image.
-fn anonymous_pin_finding(service: &Service) -> Option<VolumeFinding> {
-    const REASON: &str = "its replicas do not fail over: anonymous volumes, such as a VOLUME of the image, pin them";
-    const REMEDY: &str = "if the data is disposable, set `x-gantry: {placement: {volumes: ignore}}`; \
-                          otherwise keep the data in a named volume with `per_slot`";
-    let spec = &service.spec;
-    if service.deleting || !spec.is_pinned() || spec.mode.slots().is_none_or(|slots| slots < 2) {
-        return None;
-    }
-    let is_only_anonymous = spec
-        .local_data(&service.namespace)
-        .all(|(kind, _)| matches!(kind, LocalKind::Anonymous | LocalKind::Memory));
-    is_only_anonymous.then(|| VolumeFinding {
-        object: format!("service {}/{}", service.namespace, service.name),
-        reason: REASON.to_string(),
-        remedy: REMEDY.to_string(),
-        ..VolumeFinding::default()
-    })
-}
-
-fn volumes(state: &State, now: Timestamp) -> Vec<VolumeDiagnosis> {
-    let protected = volume_backups::protected(state, now).into_iter().take(WORKLOADS_MAX);
-    let described = protected.map(|(record, protection)| VolumeDiagnosis {
-        name: format!("{}/{}", record.user.namespace, record.name),
-        protection: Some(protection),
-        has_standby_failure: state
-            .standby_of(&record.key)
-            .is_some_and(|standby| standby.failure.is_some()),
-    });
-    described.collect()
 }
 
 fn describe_service(state: &State, service: &Service) -> ServiceDiagnosis {

@@ -87,6 +87,7 @@ pub use slots::overlap::must_listen;
 pub use slots::turns::TURN_WAIT_MAX;
 pub use storage::first_consumers::{VolumeOffers, select_nodes};
 pub use storage::host_paths::host_path_warnings;
+pub use storage::unprotected::is_unprotected;
 pub use storage::usable_copies::{describe_data_holding, is_node_directory};
 pub use storage::volumes::{check_volumes, demand_of_new_slot, unconfirmed_volumes};
 pub use storage::writable_layers::{ANNOTATION_REMOVED, keeps_writable_layers};

@@ -79,6 +79,10 @@ pub fn volumes(survey: &Survey) -> Check {
     let now = report.map_or(survey.now, |report| Timestamp(report.finished_at_ms));
     let count = plural(best.reply.volumes.len(), "volume");
     let mut check = Check::new("volumes", Some(format!("{count} with backups or a standby copy")));
+    // These come first, so that many volumes without a copy do not hide a failing backup.
+    for volume in &best.reply.volumes {
+        add_findings(&mut check, volume, now);
+    }
     for finding in &best.reply.volume_findings {
         let status = if finding.is_blocking {
             Status::Error
@@ -91,9 +95,6 @@ pub fn volumes(survey: &Survey) -> Check {
             remedies: Vec::from_proto(finding.remedies.clone()).unwrap_or_default(),
         };
         check.add(status, &finding.object, finding.reason.clone(), hint);
-    }
-    for volume in &best.reply.volumes {
-        add_findings(&mut check, volume, now);
     }
     check
 }

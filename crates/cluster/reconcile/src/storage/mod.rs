@@ -13,6 +13,7 @@ pub(crate) mod move_error;
 pub(crate) mod move_group;
 pub(crate) mod pod_claims;
 pub(crate) mod released_volumes;
+pub(crate) mod unprotected;
 pub mod usable_copies;
 pub(crate) mod volumes;
 pub(crate) mod writable_layers;

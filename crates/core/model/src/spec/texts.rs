@@ -243,7 +243,7 @@ structs! {
             progress_deadline strategy has_fixed_pace skips_trial trial;
     }
     User { Other: user group; }
-    VolumePolicy { Other: volume size backup standby class; }
+    VolumePolicy { Other: volume size backup standby class needs_no_copy; }
     WeightedBackend { Other: target weight protocol tls request_headers response_headers; }
 }
 

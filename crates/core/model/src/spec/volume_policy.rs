@@ -30,6 +30,9 @@ pub struct VolumePolicy {
     /// The storage class of the claims that are created for the volume. They request `size`, which no node reserves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub class: Option<String>,
+    /// Whether the data is disposable or has copies that Gantry does not make, so that `doctor` does not ask for one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_no_copy: bool,
 }
 
 /// The backups of a volume.

@@ -81,15 +81,17 @@ fn check_use(at: Field<'_>, policy: &VolumePolicy, spec: &ServiceSpec) {
         MountKind::Volume { name, device, .. } if name.as_ref() == Some(volume) => Some(device),
         MountKind::Volume { .. } | MountKind::Bind { .. } | MountKind::Tmpfs { .. } => None,
     });
+    let has_copies = policy.backup.is_some() || policy.standby.is_some();
+    let only_declines_copies = policy.needs_no_copy && !has_copies && policy.size.is_none();
     match device {
         None => at.reject(format_args!("the service does not mount volume {volume}")),
-        Some(Some(_)) => at.reject(format_args!(
+        Some(Some(_)) if !only_declines_copies => at.reject(format_args!(
             "volume {volume} has driver options, so it cannot have a size, a backup or a standby copy"
         )),
-        Some(None) => {}
+        Some(_) => {}
     }
     let is_pinned = spec.mode.slots().is_some() && spec.placement.volumes == VolumeRule::Stay;
-    if !is_pinned && (policy.backup.is_some() || policy.standby.is_some()) {
+    if !is_pinned && has_copies {
         at.reject_with(
             format_args!("volume {volume} has a backup or a standby copy, but does not pin the service to one node"),
             "use a replicated service, with x-gantry.placement.volumes set to stay",

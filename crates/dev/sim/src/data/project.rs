@@ -94,6 +94,7 @@ fn policy(volume: &str, standby: Standby) -> VolumePolicy {
     VolumePolicy {
         volume: name(volume),
         class: None,
+        needs_no_copy: false,
         size: None,
         backup: Some(backup),
         standby: (standby != Standby::Off).then_some(StandbyPolicy {

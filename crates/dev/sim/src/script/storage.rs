@@ -47,6 +47,7 @@ pub(super) fn add_volumes(steps: &mut Vec<Step>, rng: &mut Rng) {
         let policy = VolumePolicy {
             volume: Name::new(specs::LEDGER).expect("a valid name"),
             class: None,
+            needs_no_copy: false,
             size: None,
             backup: None,
             standby: Some(standby),

@@ -63,15 +63,22 @@ fn mounts(spec: &ServiceSpec, volume: &Name) -> bool {
 }
 
 fn policy(at: &Cursor<'_>, volume: Name, root: &Cursor<'_>, context: &Context<'_>) -> Option<VolumePolicy> {
+    let needs_no_copy = at.read("backup", |at| Some(is_none(at))).unwrap_or(false);
     let policy = VolumePolicy {
         volume,
         class: at.read("class", text),
         size: at.read("size", parsed),
         backup: at.read("backup", |at| backup(at, root, context)),
         standby: at.read("standby", standby),
+        needs_no_copy,
     };
-    (policy.class.is_some() || policy.size.is_some() || policy.backup.is_some() || policy.standby.is_some())
-        .then_some(policy)
+    let has_copies = policy.backup.is_some() || policy.standby.is_some();
+    (policy.class.is_some() || policy.size.is_some() || has_copies || needs_no_copy).then_some(policy)
+}
+
+/// Returns whether the value of `backup` is `none`. Reports any other value that is not a mapping.
+fn is_none(at: &Cursor<'_>) -> bool {
+    !at.is_map() && choice(at, &[("none", ())]).is_some()
 }
 
 fn required<T>(at: &Cursor<'_>, key: &str, reader: impl FnOnce(&Cursor<'_>) -> Option<T>) -> Option<T> {
@@ -82,7 +89,7 @@ fn required<T>(at: &Cursor<'_>, key: &str, reader: impl FnOnce(&Cursor<'_>) -> O
 }
 
 fn backup(at: &Cursor<'_>, root: &Cursor<'_>, context: &Context<'_>) -> Option<BackupPolicy> {
-    if !at.check_keys(keys::BACKUP) {
+    if !at.is_map() || !at.check_keys(keys::BACKUP) {
         return None;
     }
     let to = required(at, "to", non_empty_text);

@@ -55,6 +55,15 @@ fn an_override_file_replaces_a_command() {
 }
 
 #[test]
+fn a_volume_can_decline_backups() {
+    let loaded = load_texts(&[&manifest("{backup: none}")]);
+    let application = loaded.application.expect("valid");
+    let policies = application.services["db"].volume_policies.iter();
+    let declined = Vec::from_iter(policies.map(|policy| (policy.needs_no_copy, policy.backup.is_some())));
+    assert_eq!(declined, [(true, false), (false, false)]);
+}
+
+#[test]
 fn a_mistake_is_reported_once_at_its_position() {
     for (settings, place, text) in [
         ("{class: fast}", "10:23", "requires 'size'"),
@@ -65,6 +74,7 @@ fn a_mistake_is_reported_once_at_its_position() {
             "excludes 'standby'",
         ),
         ("{size: 10}", "10:22", "must be at least"),
+        ("{backup: daily}", "10:24", "none"),
         ("{backup: {secret: key}}", "10:16", "'to' is missing"),
         (
             "{backup: {to: here, secret: key}}",

@@ -15,6 +15,9 @@ use super::trash;
 
 const PREFIX: &str = "gantry.io/";
 
+/// The value of `backup-to` for data that needs no copy.
+const NO_BACKUP: &str = "none";
+
 /// The keys without their prefix, each with the last segment of the field's path in a [`VolumePolicy`].
 const KEYS: [(&str, &str); 10] = [
     ("enforce-size", "size"),
@@ -126,8 +129,9 @@ impl Settings {
             size: self.parsed("enforce-size")?.unwrap_or(false).then_some(size),
             backup: self.backup()?,
             standby: self.standby()?,
+            needs_no_copy: self.get("backup-to") == Some(NO_BACKUP),
         };
-        if policy.size.is_none() && policy.backup.is_none() && policy.standby.is_none() {
+        if policy.size.is_none() && policy.backup.is_none() && policy.standby.is_none() && !policy.needs_no_copy {
             return Ok(None);
         }
         validate(&policy).map(|()| Some(policy))
@@ -147,7 +151,7 @@ impl Settings {
     }
 
     fn backup(&self) -> Result<Option<BackupPolicy>, Invalid> {
-        let Some(to) = self.main_value("backup-", "backup-to")? else {
+        let Some(to) = self.main_value("backup-", "backup-to")?.filter(|to| *to != NO_BACKUP) else {
             return Ok(None);
         };
         let missing = || invalid("backup-secret", SettingError::NoSecret);

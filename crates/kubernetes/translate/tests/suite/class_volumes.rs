@@ -59,6 +59,7 @@ fn declare(spec: &mut ServiceSpec, volume: &str, class: &str, size_gib: u64) {
         size: Some(ByteSize(size_gib << 30)),
         backup: None,
         standby: None,
+        needs_no_copy: false,
     });
 }
 

@@ -152,6 +152,7 @@ impl<'a> Checker<'a> {
             size: _,
             standby: _,
             class: _,
+            needs_no_copy: _,
         } = policy;
         let Some(
             backup @ BackupPolicy {

@@ -167,7 +167,11 @@ fn volume_policy(policy: &VolumePolicy) -> Value {
         let max_age = standby.promote_max_age.map(|age| age.to_string());
         json!({"every": standby.every.to_string(), "max_age": max_age})
     });
-    json!({"size": policy.size.map(|size| size.to_string()), "backup": policy.backup, "standby": standby})
+    let backup = match &policy.backup {
+        None if policy.needs_no_copy => json!("none"),
+        backup => json!(backup),
+    };
+    json!({"size": policy.size.map(|size| size.to_string()), "backup": backup, "standby": standby})
 }
 
 /// Removes the versions of the mounted configs and secrets from the spec, and returns them by a label such as `config nginx`.

@@ -238,6 +238,10 @@ fn fit_cluster_version(state: &State, object: &str, spec: &mut ServiceSpec) -> R
             config.skips_trial = false;
         }
     }
+    if spec.volume_policies.iter().any(|policy| policy.needs_no_copy) {
+        let reason = format!("`backup: none` requires cluster version {}", ClusterVersion::TRIALS);
+        return Err(ApiError::invalid(object, reason).hint("finish the upgrade of the cluster, or remove the setting"));
+    }
     Ok(())
 }
 

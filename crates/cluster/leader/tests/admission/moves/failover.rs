@@ -17,6 +17,7 @@ fn policy(backup: Option<BackupPolicy>, standby: Option<StandbyPolicy>) -> Volum
     VolumePolicy {
         volume: name("data"),
         class: None,
+        needs_no_copy: false,
         size: None,
         backup,
         standby,

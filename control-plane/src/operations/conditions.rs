@@ -8,6 +8,7 @@ use gantry_model::spec::Mode;
 use gantry_model::{DurationMs, Hint, NodeId, Remedy, Timestamp, hint};
 use gantry_proto::Convert;
 use gantry_proto::api::ExplainReply;
+use gantry_reconcile::describe_data_holding;
 use gantry_reconcile::volume_moves::volumes_to_drain;
 use gantry_scheduler::Tenant;
 use gantry_state::State;
@@ -135,12 +136,27 @@ pub fn add_for_node(reply: &mut ExplainReply, node: &Node) {
     }
 }
 
+/// Returns how to remove a node that is down. A plain `gantry node rm` is refused while the node has data.
+pub fn removal_hint(state: &State, node: &Node) -> Hint {
+    if describe_data_holding(state, node).is_empty() {
+        return hint!("if it is lost for good, run {}", Remedy::remove_node(&node.name));
+    }
+    hint!(
+        "it has volumes: if it is lost for good, first promote or restore their copies, or give the data up with {}",
+        Remedy::abandon_node(&node.name)
+    )
+}
+
 /// Puts first why a node is down, unless a condition already reports that it was shut down.
-pub fn add_for_down_node(reply: &mut ExplainReply, node: &Node, now: Timestamp) {
-    if node.status != NodeStatus::Down || node.was_shut_down() {
+pub fn add_for_down_node(reply: &mut ExplainReply, state: &State, node: &Node, now: Timestamp) {
+    if node.status != NodeStatus::Down {
         return;
     }
     let name = node.name.as_str();
+    if node.was_shut_down() {
+        set_hint(reply, hint!("start {name} again; {}", removal_hint(state, node)));
+        return;
+    }
     let elapsed = DurationMs::secs(now.since(node.status_since).to_std().as_secs());
     let causes = "the machine is off, its agent has stopped, or it cannot reach the servers";
     reply.reasons.insert(
@@ -148,8 +164,8 @@ pub fn add_for_down_node(reply: &mut ExplainReply, node: &Node, now: Timestamp) 
         format!("marked down {elapsed} ago, because it sends no heartbeats: {causes}"),
     );
     let hint = hint!(
-        "read `journalctl -u gantry-agent` on {name}; if it is off for good, run {}",
-        Remedy::remove_node(name)
+        "read `journalctl -u gantry-agent` on {name}; {}",
+        removal_hint(state, node)
     );
     set_hint(reply, hint);
 }
@@ -175,10 +191,7 @@ pub fn describe(condition: &NodeCondition) -> String {
 pub fn hint(condition: &NodeCondition, node: &str) -> Hint {
     match condition {
         NodeCondition::ShuttingDown => hint!("wait for {node} to reboot, or start it once it is off"),
-        NodeCondition::ShutDown => hint!(
-            "start {node} again; if it is off for good, run {}",
-            Remedy::remove_node(node)
-        ),
+        NodeCondition::ShutDown => hint!("start {node} again"),
         NodeCondition::DiskPressure => hint!("free disk space on {node} (see `gantry system df --node {node}`)"),
         NodeCondition::MemoryPressure => hint!("free memory on {node}, or set memory reservations and limits"),
         NodeCondition::PidPressure => hint!("stop processes on {node}, or set pids_limit"),

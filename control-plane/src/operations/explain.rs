@@ -367,7 +367,7 @@ fn explain_node(context: &Context, state: &State, node: &Node) -> ExplainReply {
     add_quarantined_reports(&mut reply, state, node);
     conditions::add_reservation(&mut reply, state, node);
     conditions::add_for_node(&mut reply, node);
-    conditions::add_for_down_node(&mut reply, node, now);
+    conditions::add_for_down_node(&mut reply, state, node, now);
     reply
 }
 
@@ -481,10 +481,10 @@ mod tests {
         let state = with_pending_replica(ServiceId(5), 2, Timestamp(1));
         let mut node = Node::clone(state.node(NodeId(1)).expect("it exists"));
         let mut reply = ExplainReply::default();
-        conditions::add_for_down_node(&mut reply, &node, Timestamp(90_500));
+        conditions::add_for_down_node(&mut reply, &state, &node, Timestamp(90_500));
         assert!(reply.reasons.is_empty());
         node.status = NodeStatus::Down;
-        conditions::add_for_down_node(&mut reply, &node, Timestamp(90_500));
+        conditions::add_for_down_node(&mut reply, &state, &node, Timestamp(90_500));
         assert!(reply.reasons[0].contains("1m30s ago, because it sends no heartbeats"));
         assert!(reply.hint.contains("journalctl"));
     }

@@ -16,7 +16,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use crate::servers::{Cluster, DEADLINE};
-use crate::services::with_agents;
+use crate::services::{application, with_agents};
 
 /// One alert of one request.
 #[derive(Debug, Clone)]
@@ -101,6 +101,8 @@ impl Receiver {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refused_notification_is_retried_by_the_next_leader() {
     let (mut cluster, agents) = with_agents(3, 1).await;
+    cluster.apply(&application(1, "app:v1")).await.expect("apply succeeds");
+    cluster.ready(1).await;
     let receiver = Receiver::add_to(&cluster).await;
     receiver.is_failing.store(true, Ordering::SeqCst);
     drop(agents);
@@ -112,9 +114,11 @@ async fn a_refused_notification_is_retried_by_the_next_leader() {
     receiver.is_failing.store(false, Ordering::SeqCst);
     assert_eq!(receiver.accepted(&refused.alert).await.id, refused.id);
     let node = receiver.accepted("firing node_down node node0").await;
+    let service = receiver.accepted("firing service_unavailable service shop/web").await;
     let address = cluster.servers[leader].address;
     receiver.accepted(&format!("firing server_down server {address}")).await;
     receiver.assert_one_message(&node);
+    receiver.assert_one_message(&service);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -94,6 +94,7 @@ fn headline(alert: &Alert) -> String {
     let label = match alert.kind {
         AlertKind::NoQuorum => "no quorum",
         AlertKind::ServerDown | AlertKind::NodeDown => "down",
+        AlertKind::ServiceUnavailable => "unavailable",
         AlertKind::StateDiverged => "state differs",
         AlertKind::ServerDamaged => "damaged files",
         AlertKind::DiskFull => "disk almost full",

@@ -9,6 +9,7 @@
 //! Out of scope: deciding what is a problem. That is left to the conditions of nodes and services, and the checks of `gantry doctor`.
 
 mod observers;
+mod outages;
 mod sender;
 mod services;
 mod tracker;

@@ -14,7 +14,8 @@ use gantry_state::State;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::tracker::{Findings, Observation};
+use super::outages::Outages;
+use super::tracker::{ALERTS_PER_KIND_MAX, Findings, Observation};
 use super::{TICK, services};
 use crate::api::grpc::{DiagnosticsService, expiring_certificates};
 use crate::context::Context;
@@ -65,6 +66,7 @@ async fn observe_term(
     observations: &watch::Sender<Observation>,
 ) {
     let mut stored = Observation::new();
+    let mut outages = Outages::default();
     let mut revision = None;
     let mut events = FailureEvents::default();
     while is_leader(context) {
@@ -73,10 +75,13 @@ async fn observe_term(
         if revision.replace(state.revision()) != Some(state.revision()) {
             let all = [nodes(&state, now), services::findings(&state), events.read(&state)];
             stored = all.map(Arc::new).into();
+            outages = Outages::of(&state);
         }
+        let unavailable = Arc::new(outages.findings(&state, now));
         drop(state);
         let mut observation = vec![Arc::new(servers(context, now)), Arc::clone(&surveyed.borrow())];
         observation.extend(stored.iter().cloned());
+        observation.push(unavailable);
         observations.send_replace(observation);
         sleep(TICK).await;
     }
@@ -117,9 +122,11 @@ fn nodes(state: &State, now: Timestamp) -> Findings {
                 true => "its machine was shut down",
                 false => "its agent has stopped sending heartbeats",
             };
-            let remedy = format!(
-                "check the machine, its network and its agent; if it is lost for good, run `gantry node rm {name}`"
-            );
+            let mut remedy = "check the machine, its network and its agent".to_string();
+            // The advice reads all volumes, which is too costly for each node of a mass failure.
+            if findings.alerts.len() < ALERTS_PER_KIND_MAX {
+                remedy = format!("{remedy}; {}", conditions::removal_hint(state, node).text);
+            }
             findings.alerts.push(Alert::new(
                 AlertKind::NodeDown,
                 &object(),

@@ -7,7 +7,7 @@ use gantry_model::notification::{Alert, AlertKind, Delivery, Notification, Notif
 use gantry_model::{DurationMs, Timestamp, Uid};
 
 /// Maximum number of problems of one kind in a channel's record. One more alert stands for the others.
-const ALERTS_PER_KIND_MAX: usize = 50;
+pub const ALERTS_PER_KIND_MAX: usize = 50;
 
 /// The object of that alert.
 const OVERFLOW: &str = "further objects";
@@ -179,6 +179,7 @@ const fn can_heal_itself(kind: AlertKind) -> bool {
         kind,
         AlertKind::NoQuorum
             | AlertKind::ServerDown
+            | AlertKind::ServiceUnavailable
             | AlertKind::NodeDown
             | AlertKind::CrashLoop
             | AlertKind::ServiceFailed

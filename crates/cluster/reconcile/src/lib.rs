@@ -60,6 +60,7 @@ pub use reports::convergence::{ServiceProgress, converged};
 pub use reports::deadlines::crashing_replica;
 pub use reports::degraded::port_conflicts;
 pub use reports::explain::{Diagnosis, Target, explain, explain_recent_restart};
+pub use reports::outage::{Outage, is_unavailable, outage};
 pub use reports::status::{Assessment, assess};
 pub use requirements::blocker::blocked;
 pub use requirements::budget::{drain_blocker, eviction_blocker};

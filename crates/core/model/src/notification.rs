@@ -123,6 +123,8 @@ pub enum AlertKind {
     StateDiverged,
     /// A server has found its files damaged.
     ServerDamaged,
+    /// A service has no ready replica. It precedes its causes, so that the title of a message names it.
+    ServiceUnavailable,
     /// A node's lease has expired.
     NodeDown,
     /// A data directory is almost out of space or inodes.

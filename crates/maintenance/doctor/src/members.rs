@@ -149,7 +149,7 @@ pub fn nodes(survey: &Survey) -> Check {
                 None => format!("its agent at {} does not respond: {}", node.address, node.error),
             };
             let remedy = "on its machine, run `systemctl start gantry-agent` and read `journalctl -u gantry-agent`; if it is running, \
-                          allow it to connect to every server; if it is lost for good, use `gantry node rm`";
+                          allow it to connect to every server; if it is lost for good, `gantry explain NODE` shows how to remove it";
             check.add(Status::Error, &name, reason, remedy);
         } else if accepts_sessions && (has_no_session || node.down_since_ms.is_some()) {
             let remedy = "see the check of ports, and read `journalctl -u gantry-agent` on its machine";

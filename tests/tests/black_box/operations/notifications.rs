@@ -136,3 +136,62 @@ fn failures_and_their_resolution_reach_a_webhook_and_mail_servers() {
     );
     assert_eq!(gantry("notify rm wrong tls").ok(), "wrong\ntls\n");
 }
+
+const DATABASES: &str = r#"
+name: shop
+x-base: &base { image: "busybox:v1", command: [sleep, "1000"], stop_signal: KILL, deploy: { update_config: { monitor: 0s } } }
+services:
+  db: { <<: *base, volumes: ["data:/data"] }
+  bare: { <<: *base, volumes: ["bare:/data", "scratch:/scratch"] }
+  cache: { <<: *base, volumes: ["cache:/data"], x-gantry: { placement: { volumes: prefer } } }
+volumes:
+  data: { x-gantry: { standby: { every: 5s } } }
+  scratch: { x-gantry: { backup: none } }
+  bare:
+  cache:
+"#;
+
+#[test]
+fn doctor_names_data_without_a_copy_and_an_alert_names_the_service_that_has_lost_its_node() {
+    let cluster = Cluster::start(ClusterSpec {
+        servers: 1,
+        agents: 2,
+        lease_s: 5,
+    });
+    cluster.import_replicated_busybox();
+    start_receivers(&cluster);
+    let run = |line: &str| cluster.run_line(line).ok();
+    let secret = run("notify add --delay 1s --interval 1s hook http://127.0.0.1:8025/");
+    let _ = cluster.manifest("secret", &secret);
+    run("node pause h3");
+    run(&format!("apply --wait -f {}", cluster.manifest("shop.yaml", DATABASES)));
+    run("node activate h3");
+    until("doctor names only the volume without a copy", || {
+        let report = cluster.run_line("doctor").out;
+        let findings = Vec::from_iter(report.lines().filter(|line| line.contains("- volume ")));
+        let expected = "volume shop/shop_bare: has no backup or standby copy: the data exists only on node h2";
+        let is_expected = matches!(findings[..], [only] if only.ends_with(expected));
+        is_expected.then_some(()).ok_or(report)
+    });
+    let received = until_received(&cluster, "listening");
+    assert!(!received.contains("service_unavailable"), "{received}");
+
+    cluster.lab.disconnect("h2");
+    let cause = "db.1: waiting for node h2, which is down: pinned by volume shop_data";
+    until_received(&cluster, "hook firing service_unavailable service shop/db");
+    until_received(
+        &cluster,
+        &format!("{cause}; the newest copy of volume shop_data is on node h3, and "),
+    );
+    until_received(&cluster, "`gantry volume promote --force shop/shop_data`");
+    until_received(&cluster, "there is no copy of volume shop_bare");
+    let received = until_received(&cluster, "hook firing node_down node h2");
+    assert!(!received.contains("`gantry node rm h2`"), "that is refused: {received}");
+
+    run("volume promote --force shop/shop_data");
+    let received = until_received(&cluster, "hook resolved service_unavailable service shop/db");
+    assert!(
+        !received.contains("resolved service_unavailable service shop/bare"),
+        "{received}"
+    );
+}

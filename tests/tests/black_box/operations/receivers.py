@@ -24,7 +24,7 @@ class Hook(http.server.BaseHTTPRequestHandler):
             payload = json.loads(body)
             record(f"hook {payload['type']}")
             for alert in payload["data"]["alerts"]:
-                record("hook {status} {kind} {object}".format(**alert))
+                record("hook {status} {kind} {object}: {reason}; {remedy}".format(**alert))
         self.send_response(204 if is_valid else 401)
         self.end_headers()
 

@@ -169,14 +169,15 @@ fn pause_problem(state: &State) -> Option<Problem> {
 fn node_problem(state: &State, node: &Node) -> Problem {
     let (since_ms, hint) = match (node.status, node.blocking_condition().or(node.facts.conditions.first())) {
         (NodeStatus::Ready, Some(condition)) => (0, conditions::hint(condition, &node.name)),
-        (NodeStatus::Down, Some(condition @ NodeCondition::ShutDown)) => {
-            (node.status_since.millis(), conditions::hint(condition, &node.name))
-        }
+        (NodeStatus::Down, Some(NodeCondition::ShutDown)) => (
+            node.status_since.millis(),
+            hint!("start it again; {}", conditions::removal_hint(state, node)),
+        ),
         (NodeStatus::Ready, None) | (NodeStatus::Down, _) => (
             node.status_since.millis(),
             hint!(
-                "check the machine, its network and its agent; if it is lost for good, run {}",
-                Remedy::remove_node(&node.name)
+                "check the machine, its network and its agent; {}",
+                conditions::removal_hint(state, node)
             ),
         ),
     };

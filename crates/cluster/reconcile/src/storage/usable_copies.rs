@@ -26,6 +26,7 @@ mod missing_writes;
 
 use std::fmt;
 
+use gantry_model::Timestamp;
 use gantry_model::object::{Node, VolumeRecord};
 use gantry_model::volume_copy::CopyKind;
 use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
@@ -128,6 +129,16 @@ impl<'a> SpareCopy<'a> {
         // No service relies on a cache or on a deleted volume.
         spares.retain(|spare| spare.volume.pinned && spare.volume.deleted_at.is_none());
         spares
+    }
+
+    /// Returns when the copy received its last write, unless it is being updated.
+    #[must_use]
+    pub fn taken_at(&self, state: &State) -> Option<Timestamp> {
+        let standby = state.standby_of(&self.volume.key);
+        let own = standby.filter(|standby| self.kind == CopyKind::Standby && standby.transfer.target == self.node.id);
+        let listed = self.listed.map(|located| located.copy.at);
+        own.and_then(|standby| state.standby_taken_at(standby))
+            .or(listed.filter(|at| *at != Timestamp(0)))
     }
 
     /// Returns a copy that a node lists, if it is a spare one.

@@ -16,6 +16,7 @@ mod job_ends;
 mod jobs;
 mod members;
 mod modified_files;
+mod outages;
 mod properties;
 mod reaping;
 mod relocations;

@@ -43,6 +43,8 @@ pub(crate) struct HostPorts {
     /// Owners of the sockets on published ports, by inode.
     owners: BTreeMap<u32, Owner>,
     recent: RecentListeners,
+    /// The port for pods of a server that listens on this machine.
+    local_server: Option<SocketAddr>,
     api_relay: Option<ApiRelay>,
     host: Host,
     denied_to_ingress: BTreeSet<u16>,
@@ -120,6 +122,7 @@ impl HostPorts {
         let claims = claims(shared, network);
         let sockets = HostSocket::list(claims.iter().map(|claim| (claim.protocol, claim.port)).collect()).await;
         self.identify(shared, network, &sockets).await;
+        self.local_server = self.find_local_server().await;
         let api_server = self.api_server(shared, network);
         let owners = &self.owners;
         let owned_by = |owner| {
@@ -186,8 +189,28 @@ impl HostPorts {
         pool.and_then(|pool| pool.address(1)).map(IpAddr::V4) == Some(address)
     }
 
-    /// Returns the port for pods of the server of the agent's session, which moves to another server when one fails.
+    /// Returns the port for pods of a server on this machine, if that listens and is not the only server.
+    async fn find_local_server(&self) -> Option<SocketAddr> {
+        let addresses = self.control.as_ref()?.0.addresses();
+        if addresses.len() < 2 {
+            return None;
+        }
+        let local = local_addresses();
+        let mut servers = addresses
+            .iter()
+            .filter_map(|address| address.parse::<SocketAddr>().ok());
+        let server = servers.find(|server| !server.ip().is_loopback() && local.contains(&server.ip()))?;
+        let port = pod_port(server.port());
+        let sockets = HostSocket::list([(Protocol::Tcp, port)].into()).await;
+        (!sockets.is_empty()).then(|| SocketAddr::new(server.ip(), port))
+    }
+
+    /// Returns the port for pods of the server on this machine, or else of that of the agent's session, which moves to another server
+    /// when one fails. The watches of a pod hang if their server's machine is lost, which is when a standby needs them to take over.
     fn server_for_pods(&self, shared: &Shared) -> Option<SocketAddr> {
+        if self.local_server.is_some() {
+            return self.local_server;
+        }
         let known = || {
             let addresses = self.control.as_ref()?.0.addresses();
             let addresses = addresses.iter().filter_map(|address| address.parse().ok());

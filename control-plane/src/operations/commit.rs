@@ -167,7 +167,7 @@ impl Context {
         if has_host_access {
             policy::raise_levels(state, self.env.as_ref(), decision)?;
         } else if let Some(call) = &call {
-            workloads::check_docker_sockets(call, state, &decision.transaction)?;
+            workloads::check_credentials(call, state, &decision.transaction)?;
         }
         policy::check_write(state, &mut decision.transaction, has_host_access)?;
         gantry_kube_translate::verbs::check_limits(state, &mut decision.transaction)?;

@@ -41,14 +41,16 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_PER_OBJECT: Duration = Duration::from_micros(100);
 
-/// Checks that the caller may read what the Docker socket shows, if it decides what runs in a service that mounts the socket.
-pub(super) fn check_docker_sockets(call: &Call, state: &State, transaction: &Transaction) -> Result<(), ApiError> {
+/// Checks that the caller has the permissions of a service's Docker socket and store, if it decides what runs in that service.
+pub(super) fn check_credentials(call: &Call, state: &State, transaction: &Transaction) -> Result<(), ApiError> {
     for service in transaction.ops.iter().filter_map(Op::service) {
         let stored = state.service(service.owner.unwrap_or(service.id));
-        if service.spec.may_have_docker_socket()
-            && stored.is_none_or(|stored| stored.spec.template != service.spec.template)
-        {
+        let is_changed = || stored.is_none_or(|stored| stored.spec.template != service.spec.template);
+        if service.spec.may_have_docker_socket() && is_changed() {
             Authorizer::new(state.rbac()).check_docker_socket(&call.principal, &service.namespace)?;
+        }
+        if service.spec.template.has_kubernetes_store() && is_changed() {
+            Authorizer::new(state.rbac()).check_kubernetes_store(&call.principal, &service.namespace)?;
         }
     }
     Ok(())

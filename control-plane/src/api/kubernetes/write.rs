@@ -8,7 +8,7 @@ use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::webhook::Operation;
 use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status, custom, managed, strategy, validate};
 use gantry_kube_translate::workloads::pods;
-use gantry_kube_translate::{Object, ObjectKey, document, uid, verbs};
+use gantry_kube_translate::{Object, ObjectKey, document, kubernetes_store, uid, verbs};
 use gantry_state::State;
 use serde_json::Value;
 
@@ -70,6 +70,7 @@ async fn attempt(request: &Request, input: &Input, cost: Cost) -> Result<Option<
     let mut new = request.compute(cost, || input.object(request, live.as_ref())).await?;
     request.hold(&new)?;
     place(request, &mut new)?;
+    kubernetes_store::check_write(&request.call.principal, resource, live.as_ref(), &new)?;
     if let Some(old) = &old {
         check_preconditions(request, &state, old, &new).await?;
     }

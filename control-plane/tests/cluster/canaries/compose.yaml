@@ -41,7 +41,8 @@ x-omitted:
     create_host_path credentials daily deadline delay deny device_read_bps device_read_iops device_write_bps
     device_write_iops disable drain_timeout effect enable_ipv4 enable_ipv6 endpoint_mode every exclusive
     exempt external failed failure_action failure_threshold gang_min gid gpus hard history hold host_ip hourly indexed
-    initial_delay internal interval ipam ipv4_address ipv6_address isolation job keep last limits max max-file max-size
+    initial_delay internal interval ipam ipv4_address ipv6_address isolation job keep kubernetes_store last limits
+    max max-file max-size
     max_age max_attempts max_failure_ratio max_replicas_per_node max_skew max_unavailable mem_limit mem_reservation
     mem_swappiness memory memswap_limit min monitor monthly nocopy oom_kill_disable oom_score_adj order parallelism
     passthrough per_replica per_slot percent period pids pids_limit prefer privileged progress_deadline promote

@@ -12,8 +12,8 @@
 //!
 //! Rules only add permissions: none denies, and their order is irrelevant. A binding to a missing role grants nothing. Three kinds of
 //! principals need no binding: [`GROUP_MASTERS`] may do everything, the cluster's own tasks have the role `edit` everywhere, and a
-//! Docker socket has a fixed role in its namespace. No binding applies to a node or an anonymous caller, even if it names them
-//! ([`Principal::is`]).
+//! Docker socket or the store of a service has a fixed role in its namespace. No binding applies to a node or an anonymous caller,
+//! even if it names them ([`Principal::is`]), nor to a store.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ use gantry_model::resource::{
 };
 use gantry_model::{ApiError, Name};
 
-use crate::built_in::{DOCKER_SOCKET, aggregation_labels};
+use crate::built_in::{DOCKER_SOCKET, KUBERNETES_STORE, aggregation_labels};
 use crate::principal::GROUP_TASKS;
 use crate::{Attributes, GROUP_MASTERS, Principal, Scope, built_in_role, default_role, resource, verb};
 
@@ -216,6 +216,12 @@ impl<'a> Authorizer<'a> {
             return self.built_in_rules("edit").unwrap_or_default();
         }
         let mut rules = Vec::new();
+        if let Some((namespace, _)) = principal.kubernetes_store() {
+            if namespace_counts_in(namespace, scope) {
+                rules.extend(&KUBERNETES_STORE.rules);
+            }
+            return rules;
+        }
         if let Some(namespace) = principal.docker_socket_namespace()
             && namespace_counts_in(namespace, scope)
         {

@@ -170,6 +170,13 @@ pub(crate) static DOCKER_SOCKET: LazyLock<RoleSpec> = LazyLock::new(|| {
     ])
 });
 
+/// What the store of a service may do in its own namespace. The Kubernetes API limits these writes to that store.
+pub(crate) static KUBERNETES_STORE: LazyLock<RoleSpec> = LazyLock::new(|| {
+    let mut rules = in_groups(&[GET, LIST, WATCH, PATCH], &[("", "configmaps pods")]);
+    rules.extend(in_groups(&[CREATE], &[("", "configmaps")]));
+    RoleSpec::from(rules)
+});
+
 static CLUSTER_ADMIN: LazyLock<RoleSpec> = LazyLock::new(|| {
     let everything = Rule {
         api_groups: vec![WILDCARD.to_string()],

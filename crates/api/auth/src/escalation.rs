@@ -15,7 +15,7 @@ use gantry_model::resource::{Kind, Resource, RoleBindingSpec, RoleRef, RoleSpec,
 use gantry_model::{ApiError, Name};
 
 use crate::authorizer::denied;
-use crate::built_in::DOCKER_SOCKET;
+use crate::built_in::{DOCKER_SOCKET, KUBERNETES_STORE};
 use crate::{Attributes, Authorizer, Principal, Scope, resource, verb};
 
 /// The hint of a denial that names a permission which the written role or binding would grant.
@@ -115,12 +115,30 @@ impl Authorizer<'_> {
     /// # Errors
     /// [`gantry_model::ErrorCode::Denied`], naming a permission that the principal lacks.
     pub fn check_docker_socket(&self, principal: &Principal, namespace: &Name) -> Result<(), ApiError> {
+        self.check_holds(principal, namespace, &DOCKER_SOCKET)
+            .map_err(|denial| {
+                denial.hint("the Docker socket has that permission: remove its mount, or ask for the role edit")
+            })
+    }
+
+    /// Checks that a principal who gives a service a store in the Kubernetes API has the permissions of that store.
+    ///
+    /// # Errors
+    /// [`gantry_model::ErrorCode::Denied`], naming a permission that the principal lacks.
+    pub fn check_kubernetes_store(&self, principal: &Principal, namespace: &Name) -> Result<(), ApiError> {
+        self.check_holds(principal, namespace, &KUBERNETES_STORE)
+            .map_err(|denial| {
+                denial
+                    .hint("x-gantry.kubernetes_store grants that permission: remove the key, or ask for the role edit")
+            })
+    }
+
+    /// Checks that the principal has every permission of `role` in a namespace.
+    fn check_holds(&self, principal: &Principal, namespace: &Name, role: &RoleSpec) -> Result<(), ApiError> {
         let scope = Scope::of(namespace.as_str());
-        for rule in &DOCKER_SOCKET.rules {
+        for rule in &role.rules {
             for permission in expand(rule, &scope) {
-                self.authorize(principal, &permission).map_err(|denial| {
-                    denial.hint("the Docker socket has that permission: remove its mount, or ask for the role edit")
-                })?;
+                self.authorize(principal, &permission)?;
             }
         }
         Ok(())

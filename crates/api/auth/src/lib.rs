@@ -18,4 +18,6 @@ pub use attributes::{Attributes, Scope, resource, verb};
 pub use authorizer::Authorizer;
 pub use built_in::{DEFAULT_ROLES, built_in_role, default_role};
 pub use paths::OPEN_PATHS;
-pub use principal::{GROUP_AUTHENTICATED, GROUP_DOCKER_SOCKETS, GROUP_MASTERS, Principal};
+pub use principal::{
+    GROUP_AUTHENTICATED, GROUP_DOCKER_SOCKETS, GROUP_KUBERNETES_STORES, GROUP_MASTERS, Principal, STORE_ACCOUNT_PREFIX,
+};

@@ -15,6 +15,12 @@ pub(crate) const GROUP_TASKS: &str = "system:tasks";
 /// The group of a service account that calls on behalf of a Docker socket. It may read the workloads of its own namespace.
 pub const GROUP_DOCKER_SOCKETS: &str = "system:docker-sockets";
 
+/// The group of the replicas of a service with `x-gantry.kubernetes_store`. They have a fixed role in their namespace, and no other.
+pub const GROUP_KUBERNETES_STORES: &str = "system:kubernetes-stores";
+
+/// What precedes the name of such a service in that of its account.
+pub const STORE_ACCOUNT_PREFIX: &str = "store.";
+
 /// A caller. Only the names of users contain no colon, so a user cannot be mistaken for another kind of caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Principal {
@@ -94,6 +100,14 @@ impl Principal {
     pub fn docker_socket_namespace(&self) -> Option<&str> {
         let account = self.name.strip_prefix("system:serviceaccount:")?;
         self.is_in(GROUP_DOCKER_SOCKETS).then_some(account.split_once(':')?.0)
+    }
+
+    /// Returns the namespace and the name of the service whose replica calls as its store; `None` for any other caller.
+    #[must_use]
+    pub fn kubernetes_store(&self) -> Option<(&str, &str)> {
+        let (namespace, account) = self.name.strip_prefix("system:serviceaccount:")?.split_once(':')?;
+        let service = account.strip_prefix(STORE_ACCOUNT_PREFIX)?;
+        self.is_in(GROUP_KUBERNETES_STORES).then_some((namespace, service))
     }
 
     /// Returns whether a subject of a binding names the principal or one of its groups.

@@ -345,3 +345,42 @@ fn mounting_the_docker_socket_needs_its_permissions() {
     assert!(may_mount(&[bind("shop", "edit")]));
     assert!(!may_mount(&[bind("bank", "edit")]) && !may_mount(&[writer, bind("shop", "custom")]));
 }
+
+#[test]
+fn a_store_has_a_fixed_role_in_its_namespace_which_its_deployer_needs_too() {
+    let account = "system:serviceaccount:shop:store.db";
+    let store = Principal {
+        name: account.to_string(),
+        groups: vec![
+            GROUP_AUTHENTICATED.to_string(),
+            crate::GROUP_KUBERNETES_STORES.to_string(),
+        ],
+    };
+    let subject = Subject::User(account.to_string());
+    let bound = [binding("shop", RoleRef::ClusterRole(name("edit")), subject)];
+    let may = |verb: &str, resource: &str, namespace: &str| {
+        let permission = Attributes {
+            api_group: String::new(),
+            ..Attributes::new(verb, resource, Scope::of(namespace))
+        };
+        Authorizer::new(&bound).allows(&store, &permission)
+    };
+    assert!(may("patch", "pods", "shop") && may("create", "configmaps", "shop"));
+    for (verb, resource, namespace) in [
+        ("list", "pods", "bank"),
+        ("list", "pods", ""),
+        ("get", "secrets", "shop"),
+        ("create", "pods", "shop"),
+        ("create", "pods/exec", "shop"),
+        ("delete", "configmaps", "shop"),
+    ] {
+        assert!(!may(verb, resource, namespace), "{verb} {resource} {namespace}");
+    }
+
+    let may_deploy = |resources: &[Resource]| {
+        let checked = Authorizer::new(resources).check_kubernetes_store(&alice(), &name("shop"));
+        checked.is_ok()
+    };
+    assert!(may_deploy(&[bind("shop", "edit")]));
+    assert!(!may_deploy(&[bind("shop", "view")]) && !may_deploy(&[bind("bank", "edit")]));
+}

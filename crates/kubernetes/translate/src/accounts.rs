@@ -3,7 +3,9 @@
 //! **Invariant:** a token is valid only while its account and the object that it is bound to exist in the given state, and the
 //! credential of the user who led to it is not revoked.
 
-use gantry_auth::{GROUP_AUTHENTICATED, GROUP_DOCKER_SOCKETS, Principal};
+use gantry_auth::{
+    GROUP_AUTHENTICATED, GROUP_DOCKER_SOCKETS, GROUP_KUBERNETES_STORES, Principal, STORE_ACCOUNT_PREFIX,
+};
 use gantry_env::Env;
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
@@ -33,6 +35,9 @@ const CLAIM_REPLICA: &str = "gantry/replica";
 
 /// The claim with the id of the replica for whose Docker socket an agent holds a token.
 const CLAIM_DOCKER_SOCKET: &str = "gantry/docker-socket";
+
+/// The claim with the id of a replica that acts as the store of its service.
+const CLAIM_STORE: &str = "gantry/store";
 
 /// The claim with the credential of the user who requested a token, directly or through other tokens.
 const CLAIM_CREATOR: &str = "gantry/creator";
@@ -126,17 +131,24 @@ pub fn principal(namespace: &str, name: &str) -> Principal {
     }
 }
 
+/// Returns the principal of the replicas of a service with a store.
+pub(crate) fn store_principal(namespace: &str, service: &str) -> Principal {
+    let mut principal = principal(namespace, &format!("{STORE_ACCOUNT_PREFIX}{service}"));
+    principal.groups.push(GROUP_KUBERNETES_STORES.into());
+    principal
+}
+
 /// Returns the holder of a token, for whichever audience; `None` if it is not valid.
 #[must_use]
 pub fn authenticate(state: &State, token: &AccountToken, now: Timestamp) -> Option<Holder> {
     let claims = token.verify(state.cluster()?)?;
-    let mut holder = match claims[CLAIM_DOCKER_SOCKET].as_str() {
-        Some(id) => docker_socket_holder(
-            state,
-            id.parse().ok()?,
-            Timestamp(claims["exp"].as_u64()?.saturating_mul(1000)),
-        )?,
-        None => holder(state, &claims)?,
+    let expiry = claims["exp"]
+        .as_u64()
+        .map(|seconds| Timestamp(seconds.saturating_mul(1000)));
+    let mut holder = match (claims[CLAIM_DOCKER_SOCKET].as_str(), claims[CLAIM_STORE].as_str()) {
+        (Some(id), _) => docker_socket_holder(state, id.parse().ok()?, expiry?)?,
+        (None, Some(id)) => store_holder(state, id.parse().ok()?, expiry?)?,
+        (None, None) => holder(state, &claims)?,
     };
     holder.expires_at = holder.expires_at.min(creator_end(state, &claims[CLAIM_CREATOR])?);
     (now < holder.expires_at).then_some(holder)
@@ -198,13 +210,24 @@ fn docker_socket_holder(state: &State, id: ReplicaId, expiry: Timestamp) -> Opti
     let owner = service.owner.and_then(|owner| state.service(owner)).unwrap_or(service);
     let mut principal = principal(replica.namespace.as_str(), &owner.docker_socket_account());
     principal.groups.push(GROUP_DOCKER_SOCKETS.into());
-    Some(Holder {
+    Some(holder_without_account(state, replica, principal, expiry))
+}
+
+/// Returns the holder of the token of a replica whose service has a store. Its account needs no stored object either.
+fn store_holder(state: &State, id: ReplicaId, expiry: Timestamp) -> Option<Holder> {
+    let replica = live_replica(state, id)?;
+    let principal = store_principal(replica.namespace.as_str(), replica.service_name.as_str());
+    Some(holder_without_account(state, replica, principal, expiry))
+}
+
+fn holder_without_account(state: &State, replica: &Replica, principal: Principal, expiry: Timestamp) -> Holder {
+    Holder {
         principal,
         uid: String::new(),
         audiences: vec![ISSUER.into()],
         pod: None,
         expires_at: expiry.min(grace_end(state, replica).unwrap_or(NEVER)),
-    })
+    }
 }
 
 /// Returns until when the credential in [`CLAIM_CREATOR`] supports a token; `None` if it was revoked. The revocation of a certificate is
@@ -287,8 +310,11 @@ pub fn issue_to_pod(
 ) -> Result<PodToken, ApiError> {
     let (replica, cluster) = running_on(state, now, node, id)?;
     let spec = state.extended_spec(replica);
-    if !spec.is_some_and(|spec| spec.template.tokens().contains(projection)) {
+    let Some(spec) = spec.filter(|spec| spec.template.tokens().contains(projection)) else {
         return Err(ApiError::denied(format!("replica {id}"), "does not mount this token"));
+    };
+    if spec.template.has_kubernetes_store() && *projection == TokenProjection::AUTOMOUNTED {
+        return Ok(sign_without_account(cluster, now, CLAIM_STORE, id));
     }
     sign_for_pod(state, cluster, now, replica, projection)
 }
@@ -401,12 +427,17 @@ pub fn issue_to_docker_socket(
         )
     };
     let cluster = state.cluster().filter(|_| is_local && is_valid).ok_or_else(denied)?;
+    Ok(sign_without_account(cluster, now, CLAIM_DOCKER_SOCKET, id))
+}
+
+/// Signs a token that names a replica in `claim`, with the longest lifetime that the cluster allows.
+fn sign_without_account(cluster: &ClusterRecord, now: Timestamp, claim: &str, id: ReplicaId) -> PodToken {
     let lifetime = cluster.config.max_token_ttl;
-    let claims = json!({CLAIM_DOCKER_SOCKET: id.to_string(), "exp": now.after(lifetime).millis() / 1000});
-    Ok(PodToken {
+    let claims = json!({claim: id.to_string(), "exp": now.after(lifetime).millis() / 1000});
+    PodToken {
         text: account_token::sign(cluster, &claims),
         renew_after: DurationMs(lifetime.0 / 100 * RENEWAL_PERCENT).min(RENEWAL_INTERVAL_MAX),
-    })
+    }
 }
 
 /// Returns a token of a rendered ServiceAccount that is bound to a Secret; `None` if `current` is one that need not be replaced. It

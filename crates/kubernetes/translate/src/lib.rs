@@ -21,6 +21,7 @@ pub mod front_proxy;
 pub mod gateway;
 pub mod handler;
 mod input;
+pub mod kubernetes_store;
 pub mod leases;
 mod lengths;
 mod messages;

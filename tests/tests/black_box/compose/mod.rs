@@ -11,4 +11,5 @@ mod releases;
 mod run;
 mod sequences;
 mod socket;
+mod store;
 mod swarm;

@@ -26,6 +26,7 @@ mod image_pull;
 mod ingress;
 mod job;
 mod join;
+mod kubernetes_store;
 mod local_data;
 mod log;
 mod mount;
@@ -90,6 +91,7 @@ pub use job::{
     CONDITION_DISRUPTED, ConditionPattern, FailureEffect, FailureRule, IndexRange, JobSpec, OneOff, SuccessRule,
 };
 pub use join::{Join, JoinKind, JoinSource};
+pub use kubernetes_store::{TOKEN_DIRECTORY, TOKEN_SHARED_VOLUME};
 pub use local_data::{LocalKind, anonymous_prefix, anonymous_service_prefix, anonymous_volume, is_anonymous_volume};
 pub use log::{
     KeySelection, LogDriver, LogDriverError, LogDriverKind, LogDriverSettings, LogLimits, LogOptionError,

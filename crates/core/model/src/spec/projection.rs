@@ -118,6 +118,27 @@ pub struct TokenProjection {
     pub lifetime: DurationMs,
 }
 
+impl Projection {
+    /// Returns the files that clients of the Kubernetes API read: the default token, the CA's certificates and the namespace.
+    #[must_use]
+    pub fn of_credentials(namespace: &str) -> Self {
+        let sources = [
+            ("token", FileSource::Token(TokenProjection::AUTOMOUNTED)),
+            ("ca.crt", FileSource::CaCertificate),
+            (
+                "namespace",
+                FileSource::Field(PodField::Constant(namespace.to_string())),
+            ),
+        ];
+        let files = sources.map(|(path, source)| ProjectedFile {
+            path: path.to_string(),
+            mode: 0o644,
+            source,
+        });
+        Self { files: files.into() }
+    }
+}
+
 impl TokenProjection {
     /// The token that a pod gets by default. Kubernetes recognizes it by the same lifetime.
     pub const AUTOMOUNTED: Self = Self {

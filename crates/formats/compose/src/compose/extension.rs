@@ -3,13 +3,14 @@
 //! At the top level it sets namespace defaults. In a service it extends `deploy`.
 
 use gantry_model::Name;
+use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::spec::{
     Affinity, Balance, Constraint, GANG_REPLICAS_MAX, Gang, GenericResource, Mode, PREFERENCES_MAX, PRIORITY_MAX,
     Placement, Preference, ServiceAffinity, ServiceAffinityRule, ServiceSpec, Strategy, TaintEffect, Toleration,
     VolumeRule, WEIGHT_MAX, is_device, parse_device_fraction,
 };
 
-use super::scalar::{choice, integer, name, non_empty_text, parsed};
+use super::scalar::{boolean, choice, integer, name, non_empty_text, parsed};
 use super::{Context, keys, policy, workload};
 use crate::yaml::cursor::Cursor;
 
@@ -72,6 +73,25 @@ pub(crate) fn extend(service: &Cursor<'_>, service_name: &Name, spec: &mut Servi
     spec.policy = extension.read("policy", |at| policy::policy(at, &context.namespace));
     if let Some(at) = extension.get("reserve") {
         reserve(&at, spec);
+    }
+    if let Some(at) = extension.get("kubernetes_store")
+        && boolean(&at) == Some(true)
+    {
+        check_kubernetes_store(&at, spec);
+        spec.template.add_kubernetes_store(&context.namespace, service_name);
+    }
+}
+
+/// The network is not joined implicitly, because every pod of the cluster can then connect to the service.
+fn check_kubernetes_store(at: &Cursor<'_>, spec: &ServiceSpec) {
+    if spec.stateful.is_none() {
+        at.error_with("the replicas need names that outlast them", "add x-gantry.stateful");
+    }
+    if spec.networks.values().all(|attached| attached.network != POD_NETWORK) {
+        at.error_with(
+            "the Kubernetes API is only reachable from the network of the pods",
+            format!("add a network with {{name: {POD_NETWORK}, external: true}} to the service"),
+        );
     }
 }
 

@@ -454,6 +454,7 @@ pub(crate) const X_GANTRY: &[Key] = &[
     ("balance", Supported),
     ("drain_timeout", Supported),
     ("follow", Supported),
+    ("kubernetes_store", Supported),
 ];
 /// An auxiliary container: Compose's service keys, except those that apply to the whole replica.
 pub(crate) const AUXILIARY: &[Key] = &[

@@ -96,7 +96,7 @@ fn unknown_keys_are_rejected() {
             "error 1:12 x-gantry.autoscale: unknown key 'autoscale' (valid keys: placement, traefik_labels, traefik_tls, traefik_file, project_paths)",
             "error 2:37 services.a.x-gantry.y: unknown key 'y' (valid keys: init, sidecars, probes, shared_volumes, shared_mounts, placement, reserve, \
              disruption, rollout, job, cron, stateful, policy, autoscale, sleep_after, max_concurrency, queue, ingress, \
-             traefik_labels, balance, drain_timeout, follow)",
+             traefik_labels, balance, drain_timeout, follow, kubernetes_store)",
         ],
     );
     field(

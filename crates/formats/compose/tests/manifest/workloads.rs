@@ -367,3 +367,18 @@ fn the_limits_and_the_test_of_a_trial_are_checked() {
         assert!(diagnostic.contains(expected), "{diagnostic}");
     }
 }
+
+#[test]
+fn a_kubernetes_store_needs_slots_and_the_network_of_the_pods() {
+    let stateless = first_diagnostic("x-gantry: {kubernetes_store: true}");
+    assert!(stateless.contains("x-gantry.stateful"), "{stateless}");
+    let isolated = first_diagnostic("x-gantry: {kubernetes_store: true, stateful: {}}");
+    assert!(isolated.contains("cluster.local"), "{isolated}");
+    let joined = service("network_mode: cluster.local\nx-gantry: {kubernetes_store: true, stateful: {}}");
+    assert!(joined.template.has_kubernetes_store() && joined.template.identity.has_stable_names());
+    assert!(
+        !service("x-gantry: {kubernetes_store: false}")
+            .template
+            .has_kubernetes_store()
+    );
+}

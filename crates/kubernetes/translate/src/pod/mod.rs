@@ -26,6 +26,7 @@ use gantry_model::csi::ClaimAccess;
 use gantry_model::limits::{DURATION_MAX, SPEC_BYTES_MAX};
 use gantry_model::spec::{
     Behavior, DataKind, Identity, PodNaming, RestartCondition, RestartPolicy, Semantics, ServiceSpec,
+    TOKEN_SHARED_VOLUME,
 };
 use gantry_model::{DurationMs, Name};
 use serde_json::Value;
@@ -34,7 +35,6 @@ use crate::input::amount;
 use crate::{Write, document, runtime_classes};
 
 pub(crate) use self::placement::node_rules;
-pub(crate) use self::volumes::{TOKEN_DIRECTORY, TOKEN_SHARED_VOLUME};
 pub use crate::input::Input;
 
 /// The default of a token's `expirationSeconds`, as in kube-apiserver.

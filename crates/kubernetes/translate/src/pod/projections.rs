@@ -2,7 +2,7 @@
 
 use gantry_kube_objects::{FieldError, Json};
 use gantry_model::Name;
-use gantry_model::spec::{DataKind, DataReference, FileSource, PodField, ProjectedFile, Projection, TokenProjection};
+use gantry_model::spec::{DataKind, DataReference, FileSource, ProjectedFile, Projection, TokenProjection};
 use serde_json::Value;
 
 use super::TOKEN_LIFETIME_DEFAULT;
@@ -30,17 +30,6 @@ impl Translation<'_> {
                 files.extend(self.files(&format!("{path}.sources[{index}].{kind}"), kind, source, mode));
             }
         }
-        Projection { files }
-    }
-
-    /// Returns the volume that is mounted unless `automountServiceAccountToken` is false.
-    pub(super) fn token_projection(&self) -> Projection {
-        let namespace = PodField::Constant(self.input.namespace.to_string());
-        let files = vec![
-            file("token", MODE_DEFAULT, FileSource::Token(TokenProjection::AUTOMOUNTED)),
-            file(ROOT_CA.1, MODE_DEFAULT, FileSource::CaCertificate),
-            file("namespace", MODE_DEFAULT, FileSource::Field(namespace)),
-        ];
         Projection { files }
     }
 

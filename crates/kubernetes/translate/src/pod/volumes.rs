@@ -6,7 +6,7 @@ use gantry_kube_objects::{FieldError, Json};
 use gantry_model::csi::{ClaimAccess, CsiInlineVolume};
 use gantry_model::spec::{
     Container, HostPathType, ImageMount, Mount, MountKind, Projection, Propagation, SharedMount, SharedVolume,
-    UNUSED_TARGET_PREFIX, VolumeDevice,
+    TOKEN_DIRECTORY, TOKEN_SHARED_VOLUME, UNUSED_TARGET_PREFIX, VolumeDevice,
 };
 use gantry_model::{ByteSize, Name};
 use gantry_scheduler::POD_SHM_VOLUME;
@@ -14,12 +14,6 @@ use serde_json::{Value, json};
 
 use super::{Translation, absolute, amount, claims, optional_text};
 use crate::input::host_path_type;
-
-/// Where client libraries look for the credentials of the service account.
-pub(crate) const TOKEN_DIRECTORY: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-
-/// The native volume with the token that is mounted automatically.
-pub(crate) const TOKEN_SHARED_VOLUME: &str = "service.account";
 
 /// The size of `/dev/shm`, as in containerd.
 const SHM_SIZE: ByteSize = ByteSize::mib(64);
@@ -70,7 +64,8 @@ impl Translation<'_> {
         };
         if self.mounts_token && is_free(TOKEN_DIRECTORY) {
             let mount = shared(TOKEN_SHARED_VOLUME, TOKEN_DIRECTORY, true);
-            self.declare(&mount.volume, true, None, Some(self.token_projection()));
+            let credentials = Projection::of_credentials(self.input.namespace.as_str());
+            self.declare(&mount.volume, true, None, Some(credentials));
             container.shared_mounts.push(mount);
         }
         if !self.pod.is_true("hostIPC") && is_free("/dev/shm") {

@@ -5,12 +5,12 @@
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status, defaults, validate};
 use gantry_model::object::Service;
 use gantry_model::resource::LabelSelector;
-use gantry_model::spec::ServiceSpec;
+use gantry_model::spec::{ServiceSpec, TOKEN_DIRECTORY, TOKEN_SHARED_VOLUME};
 use gantry_state::State;
 use serde_json::{Value, json};
 
 use super::template;
-use crate::pod::{TOKEN_DIRECTORY, TOKEN_SHARED_VOLUME, service_account};
+use crate::pod::service_account;
 use crate::{Write, document, support, uid};
 
 /// The name of the volume with the token of the service account. Injectors such as Vault's look for its mount.

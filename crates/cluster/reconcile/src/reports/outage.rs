@@ -16,6 +16,7 @@ use gantry_model::{DurationMs, Hint, Timestamp};
 use gantry_state::State;
 
 use crate::reports::explain::{Target, explain};
+use crate::reports::roles::missing_primary;
 use crate::requirements::depends::is_migration;
 use crate::storage::unprotected::is_unprotected;
 use crate::storage::usable_copies::SpareCopy;
@@ -36,7 +37,7 @@ pub struct Outage {
     pub hint: Hint,
 }
 
-/// Returns whether a service should have a ready replica, and has none. It visits no replica of a service that serves.
+/// Returns whether a service should have a ready replica or a primary, and has none. Only with roles does it visit the replicas.
 #[must_use]
 pub fn is_unavailable(state: &State, service: &Service) -> bool {
     let spec = &service.spec;
@@ -49,7 +50,8 @@ pub fn is_unavailable(state: &State, service: &Service) -> bool {
     };
     let counts = status.replicas;
     // A service that is not restarted may end like a job.
-    counts.ready == 0 && counts.completed < counts.desired && !is_migration(state, service)
+    let should_serve = counts.completed < counts.desired;
+    should_serve && (counts.ready == 0 || missing_primary(state, service).is_some()) && !is_migration(state, service)
 }
 
 /// Returns the outage of a service, unless it serves or is not expected to.
@@ -60,9 +62,13 @@ pub fn outage(state: &State, service: &Service, now: Timestamp) -> Option<Outage
         return None;
     }
     let diagnosis = explain(state, Target::Service(service.id))?;
-    let cause = match diagnosis.replica_reason {
-        Some((replicas, reason)) => format!("{replicas}: {reason}"),
-        None => diagnosis.summary,
+    let waiting = diagnosis
+        .replica_reason
+        .map(|(replicas, reason)| format!("{replicas}: {reason}"));
+    let cause = match (missing_primary(state, service), waiting) {
+        (Some(claims), Some(waiting)) => format!("{claims}; {waiting}"),
+        (Some(cause), None) | (None, Some(cause)) => cause,
+        (None, None) => diagnosis.summary,
     };
     let mut clauses = vec![truncate(&cause, CAUSE_BYTES_MAX).to_string()];
     let records = records_of(state, service);
@@ -96,7 +102,10 @@ fn is_expected(state: &State, service: &Service, status: &ServiceStatus, now: Ti
     if replicas.iter().all(|replica| replica.node.is_none()) {
         return reason == Some(ConditionReason::PullingImage) || now.since(service.updated_at) < grace;
     }
-    replicas.iter().any(|replica| is_in_transition(replica, grace, now))
+    // Members that have all just started may be ready before they have elected a primary.
+    let mut active = replicas.iter().filter(|replica| replica.is_active());
+    let is_electing = status.replicas.ready > 0 && active.all(|replica| now.since(replica.created_at) < grace);
+    is_electing || replicas.iter().any(|replica| is_in_transition(replica, grace, now))
 }
 
 fn start_grace(service: &Service) -> DurationMs {

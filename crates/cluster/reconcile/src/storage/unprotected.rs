@@ -6,6 +6,7 @@
 //!
 //! - The volume has a standby copy or scheduled backups. Whether those succeed is checked elsewhere.
 //! - The data is disposable: all of its users have `volumes: prefer` or `ignore`.
+//! - The data is replicated: `db` has roles and several replicas.
 //! - The volume has `backup: none`, because it is disposable, or the application keeps copies itself.
 //!
 //! Out of scope: file shares, CSI volumes, and host paths outside a project. Gantry cannot know how their storage is protected.
@@ -62,6 +63,8 @@ fn relies_on(service: &Service, record: &VolumeRecord) -> bool {
 }
 
 fn needs_no_copy(service: &Service, record: &VolumeRecord) -> bool {
-    let policy = service.spec.volume_policy(&service.namespace, &record.name);
-    policy.is_some_and(|policy| policy.needs_no_copy)
+    let spec = &service.spec;
+    let is_replicated = spec.has_roles() && spec.mode.slots().is_some_and(|slots| slots > 1);
+    let policy = spec.volume_policy(&service.namespace, &record.name);
+    is_replicated || policy.is_some_and(|policy| policy.needs_no_copy)
 }

@@ -15,7 +15,7 @@ use crate::data::with_data;
 use crate::world::World;
 use crate::world::users::replicated;
 
-fn members(replicas: u32) -> ServiceSpec {
+pub fn members(replicas: u32) -> ServiceSpec {
     let command = |name: &str| vec![name.to_string()];
     let mut spec = replicated(replicas);
     spec.stateful = Some(Stateful {

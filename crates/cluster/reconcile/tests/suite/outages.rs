@@ -8,6 +8,7 @@ use gantry_state::{Object, Op};
 use serde_json::{Value, from_value, json};
 
 use crate::data::with_data;
+use crate::members::members;
 use crate::world::World;
 use crate::world::users::{plain, replicated};
 
@@ -24,6 +25,26 @@ fn with_policy(mut policy: Value) -> ServiceSpec {
     let mut spec = with_data(1, VolumeRule::Stay);
     spec.volume_policies.push(policy);
     spec
+}
+
+fn with_roles(replicas: u32) -> ServiceSpec {
+    let mut spec = with_data(replicas, VolumeRule::Stay);
+    let database = members(replicas);
+    spec.stateful = database.stateful;
+    spec.template.replication = database.template.replication;
+    spec
+}
+
+#[test]
+fn ready_members_that_elect_no_primary_have_an_outage() {
+    let (mut world, _) = World::with_nodes(3);
+    let id = world.apply_spec("db", members(3));
+    world.rounds(10);
+    assert_eq!(world.endpoints(id).len(), 3);
+    assert_eq!(outage_of(&mut world, id), None);
+    world.advance(DurationMs::secs(300));
+    let found = outage_of(&mut world, id).expect("an outage");
+    assert_eq!(found.reason, "no primary: no member claims that role");
 }
 
 #[test]
@@ -109,6 +130,8 @@ fn data_is_unprotected_unless_it_has_copies_or_needs_none() {
         (with_policy(json!({ "standby": { "every": 30_000 } })), false),
         (with_policy(backup(Some("0 3 * * *"))), false),
         (with_policy(backup(None)), true),
+        (with_roles(1), true),
+        (with_roles(2), false),
     ];
     for (index, (spec, expected)) in cases.into_iter().enumerate() {
         let (mut world, _) = World::with_nodes(1);

@@ -1,6 +1,8 @@
 //! The name of a service with roles follows its primary through an update, a move, a shutdown and the loss of a node.
 
-use gantry_tests::{Cluster, ClusterSpec, until};
+use std::time::Duration;
+
+use gantry_tests::{Cluster, ClusterSpec, until, within};
 
 const SHAPE: ClusterSpec = ClusterSpec {
     servers: 1,
@@ -42,7 +44,7 @@ services:
             echo standby > /data/next; mv /data/next /data/claim
             sleep 1
             wget -qO- "http://db.$$((SLOT % 3 + 1))/cgi-bin/promote?$$((epoch + 1))"
-        member_lost: [sh, -c, '[ $$GANTRY_LOST_ROLE != primary ] || wget -qO- http://127.0.0.1/cgi-bin/promote?100']
+        member_lost: [sh, -c, '[ "$$GANTRY_LOST_ROLE" != primary ] || wget -qO- http://127.0.0.1/cgi-bin/promote?100']
   client:
     image: busybox:v1
     stop_grace_period: 0s
@@ -113,10 +115,15 @@ impl Database {
 
     /// Waits for a state of the client's idle connection, which it opens once the file `/tmp/pool` exists.
     fn until_pooled(&self, expected: &str) {
-        until(&format!("the idle connection is {expected}"), || {
-            let state = self.shell(&self.client, "touch /tmp/pool; cat /tmp/pool");
-            (state.trim() == expected).then_some(()).ok_or(state)
-        });
+        // The server would end it after a minute.
+        within(
+            Duration::from_secs(40),
+            &format!("the idle connection is {expected}"),
+            || {
+                let state = self.shell(&self.client, "touch /tmp/pool; cat /tmp/pool");
+                (state.trim() == expected).then_some(()).ok_or(state)
+            },
+        );
     }
 
     fn until_explained(&self, expected: &str) {

@@ -244,7 +244,7 @@ impl Membership {
         running: Option<Attempt>,
         now: Timestamp,
     ) -> Vec<MemberCommand> {
-        if running != self.attempt {
+        if running != self.attempt || running.is_none() {
             self.begin_run(commands, running);
         }
         let Some(attempt) = running else { return Vec::new() };
@@ -254,6 +254,11 @@ impl Membership {
             self.next_lost_command(commands, attempt, now),
         ];
         due.into_iter().flatten().collect()
+    }
+
+    /// Makes the next [`Self::advance`] start afresh, because the results of the commands in progress may never arrive.
+    pub(crate) const fn forget_run(&mut self) {
+        self.attempt = None;
     }
 
     /// Returns when [`Self::advance`] is next due.

@@ -412,6 +412,9 @@ impl Machine {
         let is_running = |recovered: &RecoveredContainer| matches!(recovered, RecoveredContainer::Running { .. });
         let has_survivors = found.iter().any(is_running);
         self.is_unverified = false;
+        if let Some(membership) = &mut self.membership {
+            membership.forget_run();
+        }
         match self.state {
             State::Assigned => self.state = State::Active,
             State::Active | State::Stopping { .. } => {}

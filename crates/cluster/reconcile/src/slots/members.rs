@@ -16,6 +16,7 @@ use gantry_scheduler::serves;
 use gantry_state::Op;
 
 use crate::builder::PlanBuilder;
+use crate::slots::placement_status::node_is_live;
 use crate::storage::move_group::users;
 
 /// Interval at which a switchover checks whether all nodes have paused new connections. Clients wait meanwhile.
@@ -138,6 +139,8 @@ fn next_to_leave(builder: &PlanBuilder<'_>, members: &[&Replica]) -> Option<Repl
     let leaving = members
         .iter()
         .filter(|replica| replica.is_active() && !builder.is_retired(replica))
+        // The last report of a node that is down may be from the middle of a handover.
+        .filter(|replica| node_is_live(builder.view, replica))
         .filter(|replica| builder.leaving.contains(&replica.id) || continues_handover(builder, replica));
     let next = leaving.max_by_key(|replica| {
         let is_switching = replica.is_at_handover_step(HandoverStep::Switching);

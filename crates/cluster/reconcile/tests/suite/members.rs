@@ -351,6 +351,18 @@ fn a_drain_a_scale_in_and_an_eviction_hand_over_first() {
 }
 
 #[test]
+fn a_handover_ends_with_the_loss_of_its_node() {
+    let mut database = Database::start(1);
+    database.leaving = [1].into();
+    database.run(2);
+    assert!(database.member(1).is_at_handover_step(HandoverStep::Switching));
+    let node = database.node(1);
+    database.world.edit_node(node, |node| node.status = NodeStatus::Down);
+    database.run(1);
+    assert_eq!(database.member(1).handover(), None);
+}
+
+#[test]
 fn a_cancelled_drain_withdraws_its_request() {
     let mut database = Database::start(1);
     database.error = Some("lag");

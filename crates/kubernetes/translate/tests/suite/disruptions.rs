@@ -10,7 +10,7 @@ use gantry_model::object::Replica;
 use gantry_model::phase::ObservedContainer;
 use gantry_model::spec::{Amount, Mode, Replication, StartOrder, Stateful};
 use gantry_model::{MilliCpu, ReplicaId};
-use gantry_state::Object;
+use gantry_state::{Object, Op, Transaction};
 
 use crate::cluster::Cluster;
 
@@ -235,7 +235,12 @@ fn the_eviction_of_a_member_obeys_its_budget_and_waits_for_its_handover() {
             member: Some(Box::default()),
             ..ObservedContainer::waiting(member.service_name.clone())
         }];
-        cluster.store([Object::Replica(member.clone())]);
+        member.observed.sequence += 1;
+        let report = Op::Observe {
+            replica: member.id,
+            observed: member.observed.clone(),
+        };
+        cluster.submit(&Transaction::new(member.created_at, vec![report]));
         let pod = name_of(cluster.state(), &member);
         assert_eq!(cluster.evict(&pod), expected);
         let after = cluster.state().replica(member.id).expect("it exists");

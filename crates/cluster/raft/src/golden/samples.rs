@@ -138,7 +138,8 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
         "naming": { "ordinal": { "prefix": "db" } },
         "hostname": "db", "subdomain": "peers", "service_account": "default",
     }));
-    spec.volume_policies.push(record(json!({ "volume": "cache", "needs_no_copy": true })));
+    spec.volume_policies
+        .push(record(json!({ "volume": "cache", "needs_no_copy": true })));
     spec.volume_policies.push(record(json!({
         "volume": "data", "size": 1 << 30, "standby": { "every": 30_000, "promote_max_age": 300_000 },
         "backup": {

@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn a_pair_counts_only_if_both_features_act_in_one_run() {
         let mut coverage = Coverage::default();
-        assert_eq!(coverage.missing().len(), MOVE_CAUSES.len() + STOP_CAUSES.len() + 55);
+        assert_eq!(coverage.missing().len(), MOVE_CAUSES.len() + STOP_CAUSES.len() + 66);
         for features in [[Feature::Gangs, Feature::Pools], [Feature::Pools, Feature::Csi]] {
             coverage.add(&Occurrences {
                 moves: vec![RelocationCause::Relief],

@@ -165,7 +165,9 @@ impl View {
         };
         // Replicas that have replaced all others may still be on trial.
         let is_on_trial = service.rollout.as_deref().is_some_and(Rollout::is_held_by_trial);
-        if (is_converged || (is_available && !is_on_trial && self.fills(seen, serves)))
+        // Ready members may still have no primary.
+        let needs_verdict = is_on_trial || service.spec.has_roles();
+        if (is_converged || (is_available && !needs_verdict && self.fills(seen, serves)))
             && let Some(ready) = self.ready(seen)
         {
             return ready;

@@ -277,9 +277,12 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
 /// Adds the roles, and what keeps a planned change from stopping a replica.
 fn explain_members(state: &State, service: &Service, diagnosis: &mut Diagnosis) {
     let turn = roles::describe_turn(state, service);
-    if turn.is_some() {
+    // Not for one that waits for another member: that would take two out of service.
+    let mut members = state.replicas_of(service.id).filter(|replica| replica.is_active());
+    if let Some(member) = members.find(|replica| replica.handover().is_some()) {
+        let name = format!("{}/{}", member.namespace, member.name());
         diagnosis.hint =
-            "to stop a member without waiting, run `gantry stop SERVICE.SLOT`, and start it again later".into();
+            format!("to stop it without its handover, run `gantry stop {name}`, and then `gantry start {name}`").into();
     }
     let wait = turn.or_else(|| exhausted_budget(state, service));
     let lines = wait.into_iter().chain(roles::describe(state, service));

@@ -25,6 +25,9 @@ use crate::storage::usable_copies::SpareCopy;
 /// substitute, because a service may have none.
 const START_GRACE: DurationMs = DurationMs::secs(300);
 
+/// How long new members may take to elect a primary. It also delays the report of a primary that is lost that soon.
+const ELECTION_GRACE: DurationMs = DurationMs::secs(60);
+
 /// Leaves room for the copies in an alert, whose text is limited.
 const CAUSE_BYTES_MAX: usize = 300;
 
@@ -104,7 +107,7 @@ fn is_expected(state: &State, service: &Service, status: &ServiceStatus, now: Ti
     }
     // Members that have all just started may be ready before they have elected a primary.
     let mut active = replicas.iter().filter(|replica| replica.is_active());
-    let is_electing = status.replicas.ready > 0 && active.all(|replica| now.since(replica.created_at) < grace);
+    let is_electing = status.replicas.ready > 0 && active.all(|replica| now.since(replica.created_at) < ELECTION_GRACE);
     is_electing || replicas.iter().any(|replica| is_in_transition(replica, grace, now))
 }
 

@@ -6,5 +6,5 @@ use gantry_model::spec::ServiceSpec;
 /// its slot waits until the node returns or is removed. So it is with the members of a database, which know each other by their slots.
 #[must_use]
 pub fn is_exclusive(spec: &ServiceSpec) -> bool {
-    spec.is_exclusive() || spec.behavior.unique_slots || spec.template.replication.is_some()
+    spec.is_exclusive() || spec.behavior.unique_slots || spec.takes_turns()
 }

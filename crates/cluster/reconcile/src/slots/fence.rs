@@ -258,8 +258,13 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Hint)
         ),
     };
     let Some(wait) = wait(state, node, replica) else {
+        let rule = if replica.is_member() {
+            "never runs twice,"
+        } else {
+            "is exclusive"
+        };
         let reason = format!(
-            "it is exclusive and may still be running: node {} does not stop it when disconnected",
+            "it {rule} and may still be running: node {} does not stop it when disconnected",
             node.name
         );
         return Some((reason, hint));

@@ -89,7 +89,7 @@ fn is_stateless(spec: &ServiceSpec) -> bool {
         .containers()
         .any(|container| !container.devices.is_empty() || !container.cdi_devices.is_empty());
     !writes
-        && spec.template.replication.is_none()
+        && !spec.takes_turns()
         && !spec.placement.image_volumes
         && !has_devices
         && !spec.host_network

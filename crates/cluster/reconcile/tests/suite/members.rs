@@ -6,7 +6,9 @@ use std::num::NonZeroU32;
 use gantry_model::member::{HandoverStatus, HandoverStep, MemberRole, MemberStatus};
 use gantry_model::object::{Availability, NodeStatus, RelocationCause, RelocationRequest, Replica, Slot};
 use gantry_model::phase::{ObservedContainer, Phase};
-use gantry_model::spec::{ProbeAction, Replication, ServiceSpec, StartOrder, Stateful, UpdateConfig, VolumeRule};
+use gantry_model::spec::{
+    ProbeAction, Replication, ServiceSpec, StartOrder, Stateful, UpdateConfig, UpdateOrder, VolumeRule,
+};
 use gantry_model::{DurationMs, Name, NodeId, ServiceId};
 use gantry_reconcile::{Target, converged, explain};
 use gantry_state::Op;
@@ -425,6 +427,24 @@ fn one_survivor_is_notified_of_a_lost_member_and_no_other_stops_meanwhile() {
     database.run(30);
     assert_eq!(database.log, ["stop 2 of 3"]);
     assert_eq!(database.member(3).extra.member_tasks, None);
+}
+
+#[test]
+fn the_members_of_a_group_never_overlap_even_without_volumes() {
+    let (mut world, _) = World::with_nodes(3);
+    let mut spec = replicated(1);
+    spec.update.batches_mut().order = UpdateOrder::StartFirst;
+    spec.placement.disruption_group = Name::new("zk").ok();
+    let id = world.apply_spec("zk1", spec.clone());
+    world.rounds(15);
+    spec.restart_generation += 1;
+    world.apply_spec("zk1", spec);
+    for _ in 0..30 {
+        world.rounds(1);
+        let running = world.state.replicas_of(id).filter(|replica| replica.holds_resources());
+        assert!(running.count() <= 1, "{:#?}", world.describe());
+    }
+    assert!(converged(&world.state, id).done);
 }
 
 #[test]

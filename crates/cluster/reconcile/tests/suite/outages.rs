@@ -42,7 +42,7 @@ fn ready_members_that_elect_no_primary_have_an_outage() {
     world.rounds(10);
     assert_eq!(world.endpoints(id).len(), 3);
     assert_eq!(outage_of(&mut world, id), None);
-    world.advance(DurationMs::secs(300));
+    world.advance(DurationMs::secs(60));
     let found = outage_of(&mut world, id).expect("an outage");
     assert_eq!(found.reason, "no primary: no member claims that role");
 }

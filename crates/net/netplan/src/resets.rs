@@ -48,6 +48,8 @@ pub struct ResetFilter {
 #[derive(Debug, Default)]
 pub struct ResetSchedule {
     primaries: BTreeMap<ServiceId, Ipv4Addr>,
+    /// The last primary of each service that has none now.
+    interrupted: BTreeMap<ServiceId, Ipv4Addr>,
     lost: BTreeMap<Ipv4Addr, Loss>,
 }
 
@@ -78,8 +80,17 @@ impl ResetSchedule {
 
     fn follow_primaries(&mut self, plan: &Plan, filter: &mut ResetFilter) {
         let before = std::mem::take(&mut self.primaries);
+        let interrupted = std::mem::take(&mut self.interrupted);
         for frontend in plan.watched.values() {
-            let Some(primary) = primary(frontend) else { continue };
+            let Some(primary) = primary(frontend) else {
+                let last = before.get(&frontend.id).or_else(|| interrupted.get(&frontend.id));
+                self.interrupted.extend(last.map(|address| (frontend.id, *address)));
+                continue;
+            };
+            // Its machine may have rebooted within its lease, and so without having been lost.
+            if interrupted.get(&frontend.id) == Some(&primary) {
+                filter.returned.insert(primary);
+            }
             self.primaries.insert(frontend.id, primary);
             if before.get(&frontend.id) != Some(&primary) {
                 let others = claimed_addresses(frontend)

@@ -209,6 +209,19 @@ fn a_lost_replica_keeps_its_connections_until_it_is_replaced_or_has_ended() {
 }
 
 #[test]
+fn the_connections_to_a_primary_that_returns_are_verified() {
+    let mut schedule = ResetSchedule::default();
+    let serving = plan(db(&[Primary, Standby]));
+    let _ = schedule.follow(&serving, START);
+    for _ in 0..2 {
+        assert!(schedule.follow(&plan(db(&[Unready, Standby])), START).is_empty());
+    }
+    let filter = schedule.follow(&serving, START);
+    assert_eq!(actions(&filter, &serving, 2), [Some(ResetAction::Verify); 4]);
+    assert!(schedule.follow(&serving, START).is_empty(), "it happens once");
+}
+
+#[test]
 fn a_drain_resets_nothing() {
     let mut schedule = ResetSchedule::default();
     for member in [Primary, Stopping, Ended] {

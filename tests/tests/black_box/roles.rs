@@ -187,6 +187,9 @@ fn planned_changes_hand_over_and_no_connection_fails() {
     let _ = cluster.gantry(&["node", "drain", &database.host(2), "--wait"]).ok();
     database.until_logged(&["1 primary 1", "2 primary 2", "3 primary 3"]);
 
+    let _ = cluster
+        .gantry(&["compose", "-f", &database.manifest(2), "up", "--wait"])
+        .ok();
     let _ = database.shell("db.3", "echo none > /data/claim");
     database.until_explained("no primary");
     let up = cluster.gantry(&[

@@ -166,7 +166,7 @@ impl View {
         // Replicas that have replaced all others may still be on trial.
         let is_on_trial = service.rollout.as_deref().is_some_and(Rollout::is_held_by_trial);
         // Ready members may still have no primary.
-        let needs_verdict = is_on_trial || service.spec.has_roles();
+        let needs_verdict = is_on_trial || (service.spec.has_roles() && seen.converged_by().is_none());
         if (is_converged || (is_available && !needs_verdict && self.fills(seen, serves)))
             && let Some(ready) = self.ready(seen)
         {

@@ -55,6 +55,12 @@ fn required_command(at: &Cursor<'_>) -> Option<Vec<String>> {
     if words.is_empty() {
         at.error_with("the command is empty", "name a program, or remove the key");
     }
+    if let Some(prefix @ ("CMD" | "CMD-SHELL")) = words.first().map(String::as_str) {
+        at.error_with(
+            format!("'{prefix}' is only understood in the test of a health check"),
+            "begin with the program, or with `sh, -c` for a shell",
+        );
+    }
     Some(words)
 }
 
@@ -65,7 +71,7 @@ fn role_probe(at: &Cursor<'_>) -> Option<Probe> {
     if at.get("exec").is_none() {
         at.error_key("'exec' is missing", None);
     }
-    let action = ProbeAction::Exec(at.read("exec", command_line)?);
+    let action = ProbeAction::Exec(at.read("exec", required_command)?);
     Some(with_timings(at, Replication::role_probe(action)))
 }
 

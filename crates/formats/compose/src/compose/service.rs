@@ -160,24 +160,32 @@ pub(super) fn service(at: &Cursor<'_>, name: Name, mode: Mode, context: &Context
     }
 }
 
-/// Warns about start-first updates with host ports, because two replicas cannot bind the same port on a node.
+/// Warns about start-first updates of replicas that cannot run beside their successors.
 fn check_order(at: &Cursor<'_>, spec: &ServiceSpec) {
+    let Some(obstacle) = obstacle_to_overlap(spec).filter(|_| spec.update_order() == UpdateOrder::StartFirst) else {
+        return;
+    };
+    if let Some(deploy) = at.get("deploy")
+        && let Some(config) = deploy.get("update_config")
+        && let Some(order) = config.get("order")
+    {
+        order.warn(obstacle);
+    }
+}
+
+fn obstacle_to_overlap(spec: &ServiceSpec) -> Option<&'static str> {
     let has_host_port = spec
         .ports
         .iter()
         .any(|port| port.mode == PortMode::Host && port.published.is_some());
-    if (has_host_port || spec.host_network) && spec.update_order() == UpdateOrder::StartFirst {
-        let warn = |order: &Cursor<'_>| {
-            order.warn(if has_host_port {
-                "a port with mode: host can be bound only once per node, so the new replica needs another node"
-            } else {
-                "with network_mode: host, the old replica still holds the ports that the new one needs on its node"
-            });
-            Some(())
-        };
-        at.read("deploy", |deploy| {
-            deploy.read("update_config", |config| config.read("order", warn))
-        });
+    if spec.takes_turns() {
+        Some("a member of a database or of a disruption group never runs beside its replacement, so it stops first")
+    } else if has_host_port {
+        Some("a port with mode: host can be bound only once per node, so the new replica needs another node")
+    } else if spec.host_network {
+        Some("with network_mode: host, the old replica still holds the ports that the new one needs on its node")
+    } else {
+        None
     }
 }
 

@@ -322,6 +322,26 @@ fn conflicting_settings_are_rejected() {
             "x-gantry.stateful.exclusive: an exclusive replica",
         ),
         (
+            "deploy: {update_config: {order: start-first}}\nx-gantry: {disruption: {group: quorum}}",
+            "deploy.update_config.order: a member of a database or of a disruption group never runs beside",
+        ),
+        (
+            "x-gantry: {stateful: {can_stop: [CMD-SHELL, 'true']}}",
+            "x-gantry.stateful.can_stop: 'CMD-SHELL' is only understood in the test of a health check",
+        ),
+        (
+            "x-gantry: {stateful: {role: {exec: [CMD, role]}}}",
+            "x-gantry.stateful.role.exec: 'CMD' is only understood",
+        ),
+        (
+            "x-gantry: {stateful: {switchover: [demote]}}",
+            "x-gantry.stateful.switchover: without roles, no member is the primary",
+        ),
+        (
+            "x-gantry: {stateful: {role: {exec: [role], period: 0s}}}",
+            "x-gantry.stateful.role.period: ",
+        ),
+        (
             "deploy: {mode: global-job}\nx-gantry: {job: {completions: 3}}",
             "x-gantry.job.completions: a global job runs once per node",
         ),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_leader::{MetricSample, Report, concealed_message, record_once, report, rerun_warning};
+use gantry_leader::{MetricSample, Report, concealed_message, promotion_event, record_once, report, rerun_warning};
 use gantry_model::demand::{DemandSample, UsageSample};
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
@@ -51,7 +51,7 @@ pub fn size(report: &impl prost::Message, items: usize) -> usize {
 pub fn statuses(state: &State, node: NodeId, statuses: &Statuses) -> Vec<Op> {
     let mut ops = Vec::new();
     let mut rejected = Vec::new();
-    let mut reruns = Vec::new();
+    let mut events = Vec::new();
     let warnings = statuses
         .warnings
         .iter()
@@ -63,8 +63,9 @@ pub fn statuses(state: &State, node: NodeId, statuses: &Statuses) -> Vec<Op> {
         let id = ReplicaId(status.replica);
         let status_report = match status.decode_observed() {
             Ok(Some(observed)) => {
-                if reruns.len() < WARNINGS_MAX {
-                    reruns.extend(rerun_warning(state, node, id, &observed));
+                if events.len() < WARNINGS_MAX {
+                    events.extend(rerun_warning(state, node, id, &observed));
+                    events.extend(promotion_event(state, node, id, &observed));
                 }
                 Report::Observed(Box::new(observed))
             }
@@ -79,7 +80,7 @@ pub fn statuses(state: &State, node: NodeId, statuses: &Statuses) -> Vec<Op> {
         };
         ops.extend(report(state, node, id, status_report));
     }
-    ops.extend(reruns);
+    ops.extend(events);
     ops.extend(quarantine(state, node, &rejected));
     ops
 }

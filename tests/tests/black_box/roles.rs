@@ -17,6 +17,7 @@ services:
   db:
     image: busybox:v1
     stop_grace_period: 0s
+    restart: always
     environment: { SLOT: "{{.Task.Slot}}", VERSION: "NUMBER" }
     volumes: ["data:/data"]
     command:
@@ -27,6 +28,7 @@ services:
         printf '#!/bin/sh\necho\necho %s $$(cat /data/claim)\n' $$SLOT > role
         printf '#!/bin/sh\necho\necho primary $$QUERY_STRING > /data/next; mv /data/next /data/claim\n' > promote
         chmod +x *
+        [ ! -e /data/recovering ] || echo recovering > /data/claim
         [ -e /data/claim ] || if [ $$SLOT = 1 ]; then echo primary 1; else echo standby; fi > /data/claim
         exec httpd -f -p 80 -h /tmp
     healthcheck: { test: [CMD, wget, -qO-, "http://127.0.0.1/cgi-bin/role"], interval: 300ms, timeout: 5s, retries: 100 }
@@ -257,4 +259,21 @@ fn a_shutdown_hands_over_and_a_survivor_is_notified_of_a_lost_node() {
     cluster.start_agent(&third);
     database.until_explained("db.3 has no role: its role probe printed \"damaged\"");
     database.until_explained("no primary: db.2 claims that role in epoch 2, but db.3 has reported epoch 100");
+}
+
+#[test]
+fn a_survivor_is_notified_of_a_primary_that_crashes_on_a_node_that_stays_up() {
+    let database = Database::start();
+    let cluster = &database.cluster;
+    database.until_answer("db", "1 primary 1");
+    // Like a database that recovers from a crash, it claims no role after its restart.
+    let _ = database.shell("db.1", "touch /data/recovering");
+    let members = cluster.until_ready("db", 3);
+    let primary = members.iter().find(|member| member["slot"]["index"] == 1);
+    let pid = primary.expect("the slot is filled")["observed"]["pid"].to_string();
+    let _ = cluster.lab.exec(&database.host(1), &["kill", "-KILL", &pid]).ok();
+    database.until_answer("db", "primary 100");
+    let events = cluster.gantry(&["events"]).ok();
+    assert!(events.contains("db.1, a primary, is lost; notifying"), "{events}");
+    assert!(events.contains("claims the role of primary, in epoch 100"), "{events}");
 }

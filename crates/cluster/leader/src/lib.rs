@@ -44,8 +44,8 @@ mod writes;
 pub use clocks::Clocks;
 pub use controller::{Controller, OutcomeUnknown, TermStatus, VolatileState};
 pub use nodes::{
-    Leases, NodeInfo, Report, Withdrawal, concealed_message, duplicate, is_valid_name, register, register_all, report,
-    rerun_warning,
+    Leases, NodeInfo, Report, Withdrawal, concealed_message, duplicate, is_valid_name, promotion_event, register,
+    register_all, report, rerun_warning,
 };
 pub use session::{Session, SessionUpdate};
 pub use tasks::autoscale::{AUTOSCALE_INTERVAL, MetricSample};

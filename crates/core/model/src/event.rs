@@ -97,6 +97,8 @@ pub enum EventKind {
     JobCompleted,
     JobFailed,
     Switchover,
+    /// A member of a replicated database claims the role of primary.
+    Promoted,
     CertificateGiven,
     CertificateRefused,
     // A node.

@@ -60,6 +60,10 @@ pub struct MemberStatus {
     /// The progress of its handover.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub handover: Option<HandoverStatus>,
+    /// When its container was found to have ended while it was the primary, by the agent's clock; until its next claim. The leader
+    /// sets it, because an agent forgets the claims at a reboot.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub interrupted_at: Option<Timestamp>,
 }
 
 impl MemberStatus {
@@ -102,7 +106,7 @@ pub struct MemberTasks {
     /// Set while a planned change waits to stop it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub handover: Option<Handover>,
-    /// The members on nodes that are down, for each of which it runs `member_lost`. One survivor has them all.
+    /// The members for each of which it runs `member_lost`. One survivor has them all.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lost: Vec<LostMember>,
 }
@@ -118,7 +122,7 @@ pub struct Handover {
     pub is_paused: bool,
 }
 
-/// A member whose node is down. It may still run.
+/// A member whose node is down, or a primary that was [interrupted](MemberStatus::interrupted_at). It may still run, or run again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LostMember {
@@ -127,6 +131,6 @@ pub struct LostMember {
     /// Its last claim.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<MemberRole>,
-    /// When its node went down, which distinguishes one loss from the next.
+    /// When it or its node went down, which distinguishes one loss from the next.
     pub down_since: Timestamp,
 }

@@ -16,5 +16,5 @@ pub use confidential::concealed_message;
 pub use info::{NodeInfo, is_valid_name};
 pub use lease::Leases;
 pub use register::{register, register_all};
-pub use report::{Report, report, rerun_warning};
+pub use report::{Report, promotion_event, report, rerun_warning};
 pub use withdrawal::Withdrawal;

@@ -8,9 +8,10 @@ use gantry_model::limits::{
     CONTAINER_MESSAGE_BYTES_MAX, CONTAINERS_MAX, MESSAGE_BYTES_MAX, TERMINATION_MESSAGE_BYTES_MAX,
     TERMINATION_MESSAGES_BYTES_MAX, truncate,
 };
+use gantry_model::member::MemberRole;
 use gantry_model::object::Replica;
 use gantry_model::phase::{Desired, Observed};
-use gantry_model::{NodeId, ReplicaId};
+use gantry_model::{NodeId, ReplicaId, Timestamp};
 use gantry_reconcile::must_listen;
 use gantry_state::{Key, NewEvent, Op, State};
 
@@ -81,24 +82,55 @@ pub fn report(state: &State, node: NodeId, id: ReplicaId, mut report: Report) ->
     }
 }
 
-/// Keeps the status of a member only if the replica is one, and bounds its texts.
+/// Keeps the status of a member only if the replica is one, bounds its texts, and adds what only the leader remembers.
 fn limit_member_status(state: &State, replica: &Replica, observed: &mut Observed) {
     let revision = state.revision_without_changes(replica);
     let mut is_expected = revision.is_some_and(|revision| revision.spec.template.replication.is_some());
+    let interrupted_at = interruption(replica, observed);
     for container in observed.containers.iter_mut() {
         container.member.take_if(|_| !std::mem::take(&mut is_expected));
+        let Some(status) = container.member.as_mut() else {
+            continue;
+        };
         // A new agent does not know the last epoch, which must go on outranking older claims.
-        if let Some(status) = container
-            .member
-            .as_mut()
-            .filter(|status| status.role.is_none() && status.epoch == 0)
-        {
+        if status.role.is_none() && status.epoch == 0 {
             status.epoch = replica.observed.member().map_or(0, |stored| stored.epoch);
         }
-        for text in container.member.iter_mut().flat_map(|status| status.texts_mut()) {
+        status.interrupted_at = interrupted_at.filter(|_| status.role.is_none());
+        for text in status.texts_mut() {
             *text = truncate(text, CONTAINER_MESSAGE_BYTES_MAX).into();
         }
     }
+}
+
+/// Returns when the run in which the replica was the primary was found to have ended, by this report or an earlier one.
+fn interruption(replica: &Replica, reported: &Observed) -> Option<Timestamp> {
+    let stored = &replica.observed;
+    let is_other_run = reported.pid != stored.pid || reported.started_at != stored.started_at;
+    if is_other_run && replica.claimed_role() == Some(MemberRole::Primary) {
+        return Some(reported.at);
+    }
+    stored.member()?.interrupted_at
+}
+
+/// Returns the event for a report in which a member begins to claim the role of primary.
+#[must_use]
+pub fn promotion_event(state: &State, node: NodeId, id: ReplicaId, reported: &Observed) -> Option<Op> {
+    let claim = reported
+        .member()
+        .filter(|status| status.role == Some(MemberRole::Primary))?;
+    let replica = state.replica(id).filter(|replica| replica.node == Some(node))?;
+    if replica.claimed_role() == claim.role || !replica.observed.is_superseded_by(reported) {
+        return None;
+    }
+    let service = state
+        .service(replica.service)
+        .filter(|service| state.has_roles(service))?;
+    let message = match claim.epoch {
+        0 => format!("{} claims the role of primary", replica.name()),
+        epoch => format!("{} claims the role of primary, in epoch {epoch}", replica.name()),
+    };
+    record_once(state, NewEvent::new(service.reference(), EventKind::Promoted, message))
 }
 
 /// Returns the warning for a report which shows that a node has started a replica after its end. The stored status is final, so
@@ -129,8 +161,8 @@ pub fn rerun_warning(state: &State, node: NodeId, id: ReplicaId, reported: &Obse
 #[cfg(test)]
 mod tests {
     use super::*;
+    use gantry_model::ServiceId;
     use gantry_model::phase::Phase;
-    use gantry_model::{ServiceId, Timestamp};
     use gantry_state::{Object, Transaction};
 
     const HERE: NodeId = NodeId(1);

@@ -633,7 +633,7 @@ fn operations() -> Vec<Op> {
             ready: true,
             at: AT,
             containers: record(json!([{ "name": "main", "state": "running", "member": {
-                "role": "primary", "epoch": 2, "role_error": "timed out", "is_leaving": true,
+                "role": "primary", "epoch": 2, "role_error": "timed out", "is_leaving": true, "interrupted_at": AT,
                 "handover": { "requested_at": AT, "step": "switching", "error": "no candidate" },
             } }])),
             ..Observed::default()

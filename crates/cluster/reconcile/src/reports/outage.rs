@@ -25,7 +25,7 @@ use crate::storage::usable_copies::SpareCopy;
 /// substitute, because a service may have none.
 const START_GRACE: DurationMs = DurationMs::secs(300);
 
-/// How long new members may take to elect a primary. It also delays the report of a primary that is lost that soon.
+/// How long new members may take to elect their first primary.
 const ELECTION_GRACE: DurationMs = DurationMs::secs(60);
 
 /// Leaves room for the copies in an alert, whose text is limited.
@@ -107,8 +107,15 @@ fn is_expected(state: &State, service: &Service, status: &ServiceStatus, now: Ti
     }
     // Members that have all just started may be ready before they have elected a primary.
     let mut active = replicas.iter().filter(|replica| replica.is_active());
-    let is_electing = status.replicas.ready > 0 && active.all(|replica| now.since(replica.created_at) < ELECTION_GRACE);
+    let is_electing = status.replicas.ready > 0 && active.all(|replica| awaits_first_election(replica, now));
     is_electing || replicas.iter().any(|replica| is_in_transition(replica, grace, now))
+}
+
+/// Returns whether a member is new, and nothing that it has reported shows that there has been a primary.
+fn awaits_first_election(replica: &Replica, now: Timestamp) -> bool {
+    let status = replica.observed.member();
+    let has_known_primary = status.is_some_and(|status| status.epoch > 0 || status.interrupted_at.is_some());
+    now.since(replica.created_at) < ELECTION_GRACE && !has_known_primary
 }
 
 fn start_grace(service: &Service) -> DurationMs {

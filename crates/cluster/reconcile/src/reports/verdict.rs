@@ -159,6 +159,7 @@ fn pending_reason(state: &State, service: &Service, tally: &Tally<'_>) -> String
         // An exclusive slot has no successor that could explain the wait.
         None if crate::is_exclusive(&service.spec) => describe_unfenced(state, service)
             .or_else(|| closed_node::describe_rollout(state, service))
+            .or_else(|| roles::describe_turn(state, service))
             .unwrap_or_default(),
         reason => reason.unwrap_or_default(),
     }

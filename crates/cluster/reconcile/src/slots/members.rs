@@ -191,15 +191,28 @@ fn handover(builder: &mut PlanBuilder<'_>, replica: &Replica) -> Handover {
 
 fn lost_members(builder: &PlanBuilder<'_>, members: &[&Replica]) -> Vec<LostMember> {
     let active = members.iter().filter(|replica| replica.is_active());
-    let lost = active.filter_map(|replica| {
-        let node = builder.view.state.node(replica.node?)?;
-        (node.status == NodeStatus::Down).then(|| LostMember {
+    active.filter_map(|replica| loss(builder, replica)).collect()
+}
+
+/// Returns how a member was lost, if it was. A machine that reboots within its lease is never down, but the database would wait just
+/// as long for the primary that it ran. So it would for a primary that has crashed.
+fn loss(builder: &PlanBuilder<'_>, replica: &Replica) -> Option<LostMember> {
+    let state = builder.view.state;
+    let node = state.node(replica.node?)?;
+    if node.status == NodeStatus::Down {
+        return Some(LostMember {
             slot: replica.slot,
             role: replica.claimed_role(),
             down_since: node.status_since,
-        })
-    });
-    lost.collect()
+        });
+    }
+    let interrupted_at = replica.observed.member()?.interrupted_at?;
+    let has_successor = state.primary(builder.service)?.member().is_some();
+    (!has_successor).then_some(LostMember {
+        slot: replica.slot,
+        role: Some(MemberRole::Primary),
+        down_since: interrupted_at,
+    })
 }
 
 /// Chooses the member that is notified of the lost ones. It stays the same while it runs, because claims come and go during a failover.
@@ -211,6 +224,7 @@ fn survivor(builder: &PlanBuilder<'_>, members: &[&Replica]) -> Option<ReplicaId
             && replica.is_active()
             && replica.observed.pid.is_some()
             && replica.node.is_some_and(|node| state.is_ready(node))
+            && loss(builder, replica).is_none()
     };
     let survivor = members.iter().filter(can_be_notified).max_by_key(|replica| {
         let was_notified = replica
@@ -232,11 +246,7 @@ fn store(builder: &mut PlanBuilder<'_>, replica: &Replica, tasks: MemberTasks) {
     for lost in tasks.lost.iter().filter(|lost| !stored.lost.contains(lost)) {
         let role = lost.role.map(|role| format!(", a {role},")).unwrap_or_default();
         let name = &replica.service_name;
-        let message = format!(
-            "the node of {name}.{}{role} is down; notifying {}",
-            lost.slot,
-            replica.name()
-        );
+        let message = format!("{name}.{}{role} is lost; notifying {}", lost.slot, replica.name());
         builder.record(EventKind::Warning, message);
     }
     builder.push(Op::SetMemberTasks {

@@ -182,6 +182,9 @@ pub(crate) fn awaits_successor(builder: &PlanBuilder<'_>, old: &Replica) -> bool
 pub(crate) fn explain(state: &State, replica: &Replica) -> Option<String> {
     if let Some(relocation) = &replica.extra.relocation {
         let reason = &relocation.request.reason;
+        if relocation.request.cause == RelocationCause::Eviction && !relocation.cancelled {
+            return Some("was evicted, and serves until it can be replaced".to_string());
+        }
         if !relocation.cancelled {
             return Some(format!("is being relocated to a better node: {reason}"));
         }

@@ -10,10 +10,11 @@ use gantry_model::spec::{
     ProbeAction, Replication, ServiceSpec, StartOrder, Stateful, UpdateConfig, UpdateOrder, VolumeRule,
 };
 use gantry_model::{DurationMs, Name, NodeId, ServiceId};
-use gantry_reconcile::{Target, converged, explain};
+use gantry_reconcile::{Target, assess, converged, explain};
 use gantry_state::Op;
 
 use crate::data::with_data;
+use crate::outages::outage_of;
 use crate::world::World;
 use crate::world::users::replicated;
 
@@ -467,4 +468,62 @@ fn the_services_of_a_disruption_group_take_turns() {
         assert_eq!(ready.min(), Some(fewest_ready));
         assert!(ids.iter().all(|id| converged(&world.state, *id).done));
     }
+}
+
+#[test]
+fn a_survivor_is_notified_of_an_interrupted_primary_until_another_has_the_role() {
+    let mut database = Database::start(3);
+    let interrupted = MemberStatus {
+        epoch: 1,
+        interrupted_at: Some(database.world.now),
+        ..MemberStatus::default()
+    };
+    database.report(database.member(3).clone(), interrupted);
+    database.world.reconcile_all();
+    assert_eq!(database.member(3).extra.member_tasks, None);
+    let tasks = database.member(2).extra.member_tasks.as_ref();
+    let lost = tasks.expect("it is notified").lost[0];
+    assert_eq!((lost.slot, lost.role), (Slot::Index(3), Some(MemberRole::Primary)));
+
+    database.claim(1, Some(MemberRole::Primary), 2);
+    database.world.reconcile_all();
+    assert_eq!(database.member(2).extra.member_tasks, None);
+}
+
+#[test]
+fn the_status_says_why_a_handover_waits() {
+    let mut database = Database::start(1);
+    database.error = Some("can_stop failed: no synchronous standby");
+    database.update();
+    database.run(5);
+    let state = &database.world.state;
+    let service = state.service(database.id).expect("it exists");
+    let summary = assess(state, service, database.world.now).status.summary;
+    assert!(
+        summary.contains("keeps running: can_stop failed: no synchronous standby"),
+        "{summary}"
+    );
+}
+
+#[test]
+fn an_eviction_that_waits_is_explained_as_one() {
+    let mut database = Database::start(1);
+    database.error = Some("can_stop failed: no synchronous standby");
+    let request = RelocationRequest::new(RelocationCause::Eviction, "its pod was evicted");
+    database.world.write(vec![Op::relocate(database.member(2).id, request)]);
+    database.run(5);
+    let explanation = database.explanation();
+    assert!(
+        explanation.contains("db.2 was evicted, and serves until it can be replaced"),
+        "{explanation}"
+    );
+}
+
+#[test]
+fn the_loss_of_a_new_primary_is_an_outage_at_once() {
+    let mut database = Database::start(1);
+    database.claim(1, None, 1);
+    let world = &mut database.world;
+    let found = outage_of(world, database.id).expect("an outage");
+    assert_eq!(found.reason, "no primary: no member claims that role");
 }

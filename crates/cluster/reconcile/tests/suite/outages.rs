@@ -13,7 +13,7 @@ use crate::world::World;
 use crate::world::users::{plain, replicated};
 
 /// Stores the service's status, as the controller does, and returns its outage.
-fn outage_of(world: &mut World, id: ServiceId) -> Option<Outage> {
+pub fn outage_of(world: &mut World, id: ServiceId) -> Option<Outage> {
     let status = assess(&world.state, world.state.service(id).expect("it exists"), world.now).status;
     world.write(vec![Op::put(Object::Status(status))]);
     outage(&world.state, world.state.service(id).expect("it exists"), world.now)

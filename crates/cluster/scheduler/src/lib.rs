@@ -20,7 +20,6 @@ mod cache;
 mod classes;
 mod constraint;
 mod context;
-mod cost;
 mod counts;
 mod devices;
 mod disruptions;

@@ -3,7 +3,6 @@
 mod autoscale;
 mod budgets;
 mod changed_replicas;
-mod clients;
 mod conditions;
 mod cron;
 mod data;

@@ -6,7 +6,6 @@
 
 mod consolidate;
 pub mod pace;
-mod replace;
 mod residents;
 mod room;
 mod trial;

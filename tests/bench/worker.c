@@ -1,10 +1,16 @@
 // The web server of tests/bench/autoscaling. It handles one request at a time, in order of arrival, and responds with a random number
 // that identifies the process. /wait takes 250 ms, and /cpu takes 10 ms of CPU time. Its argument only marks it in the process table.
+//
+// It is also a queue: /add?N adds jobs, /take responds with 1 if it has handed one out, /finish completes one, and /unfinished counts the
+// jobs that wait or are in progress. With QUEUE, which is the address of such a queue, it works on its jobs for JOB_S seconds each instead.
+// With START_CPU_MS, it uses that much CPU time before it listens.
 
+#include <arpa/inet.h>
 #include <netinet/in.h>
 #include <poll.h>
 #include <signal.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/random.h>
 #include <time.h>
@@ -21,6 +27,49 @@ static long cpu_time_us(void) {
     return now.tv_sec * 1000000 + now.tv_nsec / 1000;
 }
 
+static void use_cpu(long milliseconds) {
+    long end = cpu_time_us() + 1000 * milliseconds;
+    while (cpu_time_us() < end) continue;
+}
+
+// Returns the response to a request for the queue, or -1 for any other.
+static int serve_queue(const char *request) {
+    static int waiting, unfinished;
+    int added;
+    if (sscanf(request, "GET /add?%d ", &added) == 1) {
+        waiting += added;
+        return unfinished += added;
+    }
+    if (strncmp(request, "GET /take ", 10) == 0) return waiting > 0 && waiting--;
+    if (strncmp(request, "GET /finish ", 12) == 0) return --unfinished;
+    return strncmp(request, "GET /unfinished ", 16) == 0 ? unfinished : -1;
+}
+
+// Returns the number in the queue's response, or 0 if there is none.
+static int ask_queue(const char *queue, const char *path) {
+    struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(80), .sin_addr.s_addr = inet_addr(queue)};
+    char response[256] = "";
+    int server = socket(AF_INET, SOCK_STREAM, 0);
+    if (connect(server, (struct sockaddr *)&address, sizeof address) == 0) {
+        dprintf(server, "GET %s HTTP/1.0\r\n\r\n", path);
+        recv(server, response, sizeof response - 1, MSG_WAITALL);
+    }
+    close(server);
+    const char *body = strstr(response, "\r\n\r\n");
+    return body ? atoi(body) : 0;
+}
+
+static void work(const char *queue, int job_seconds) {
+    for (;;) {
+        if (ask_queue(queue, "/take")) {
+            sleep(job_seconds);
+            ask_queue(queue, "/finish");
+        } else {
+            usleep(200000);
+        }
+    }
+}
+
 static void serve(int client, unsigned identity) {
     char request[4096] = "";
     if (read(client, request, sizeof request - 1) <= 0) return;
@@ -28,16 +77,17 @@ static void serve(int client, unsigned identity) {
     struct pollfd closed = {.fd = client, .events = POLLIN};
     if (poll(&closed, 1, 0) > 0) return;
     if (strncmp(request, "GET /wait ", 10) == 0) usleep(250000);
-    if (strncmp(request, "GET /cpu ", 9) == 0) {
-        long end = cpu_time_us() + 10000;
-        while (cpu_time_us() < end) continue;
-    }
-    dprintf(client, "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 8\r\n\r\n%08x", identity);
+    if (strncmp(request, "GET /cpu ", 9) == 0) use_cpu(10);
+    int number = serve_queue(request);
+    const char *head = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 8\r\n\r\n";
+    dprintf(client, number < 0 ? "%s%08x" : "%s%8u", head, number < 0 ? identity : (unsigned)number);
 }
 
 int main(void) {
     signal(SIGTERM, stop);
     signal(SIGPIPE, SIG_IGN);
+    if (getenv("QUEUE") && getenv("JOB_S")) work(getenv("QUEUE"), atoi(getenv("JOB_S")));
+    if (getenv("START_CPU_MS")) use_cpu(atol(getenv("START_CPU_MS")));
     unsigned identity;
     struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(80)};
     int listener = socket(AF_INET, SOCK_STREAM, 0);

@@ -18,14 +18,11 @@ use tokio::sync::{Mutex, Notify};
 use tokio_util::sync::CancellationToken;
 
 use crate::host::blocking;
-use crate::host::confinement::limit_memory;
+use crate::host::confinement::ProcessGroup;
 use crate::host::faults::{self, Attempts};
 
 /// The DNS port (RFC 1035, 4.2).
 pub(crate) const DNS_PORT: u16 = 53;
-
-/// The cgroup of all DNS processes, below the agent's parent cgroup.
-pub(crate) const CGROUP: &str = "dns";
 
 #[cfg(not(test))]
 const ARGUMENTS: &[&str] = &["network", "dns-daemon"];
@@ -133,12 +130,12 @@ impl DnsProcess {
         }
     }
 
-    /// Limits the memory of a process. It serves even if that fails.
+    /// Sets the memory and the CPU of a process. It serves even if that fails.
     async fn limit(&self, process: &Handle<DnsConfig>) {
         if let Some(pid) = process.pid() {
             let parent = self.cgroup_parent.clone();
-            let limited = blocking(move || limit_memory(pid, &parent, CGROUP)).await;
-            faults::record("limit the memory of the DNS server", &limited);
+            let limited = blocking(move || ProcessGroup::DNS.add(pid, &parent)).await;
+            faults::record("set the limits of the DNS server", &limited);
         }
     }
 

@@ -20,6 +20,7 @@ mod pool_overlaps;
 mod port_forward;
 pub(crate) mod registry;
 mod replica_view;
+mod scaling;
 mod signatures;
 mod streams;
 pub(crate) mod upgrade;
@@ -36,11 +37,12 @@ use gantry_proto::api::{
 use gantry_proto::internal::node_agent_server::NodeAgent;
 use gantry_proto::internal::{
     AnnounceStopReply, AnnounceStopRequest, BackUpVolumeReply, BackUpVolumeRequest, CancelBackupRequest,
-    CheckBackupsRequest, CheckIsolationReply, DescribeMoveReply, DescribeMoveRequest, FetchManifestRequest,
-    FreezeVolumesRequest, GetBlobRequest, HashBlobReply, ListTagsReply, MakeDeltaReply, MakeDeltaRequest, MulticastUse,
-    MulticastUseRequest, PeakUsage, PeakUsageRequest, PinImageRequest, PrepareRestoreRequest, PullVolumeRequest,
-    PutManifestRequest, RenameVolumeRequest, ResolveTagReply, RetainBlobRequest, SnapshotList, UploadPiece,
-    UploadReply, UploadRequest, UsageQuery, UsageSums, VolumeRepository,
+    CheckBackupsRequest, CheckIsolationReply, CountClientsReply, CountClientsRequest, DescribeMoveReply,
+    DescribeMoveRequest, FetchManifestRequest, FreezeVolumesRequest, GetBlobRequest, HashBlobReply, ListTagsReply,
+    MakeDeltaReply, MakeDeltaRequest, MulticastUse, MulticastUseRequest, PeakUsage, PeakUsageRequest, PinImageRequest,
+    PrepareRestoreRequest, PullVolumeRequest, PutManifestRequest, ReadMetricReply, ReadMetricRequest,
+    RenameVolumeRequest, ResolveTagReply, RetainBlobRequest, SnapshotList, UploadPiece, UploadReply, UploadRequest,
+    UsageQuery, UsageSums, VolumeRepository,
 };
 use gantry_rpc::keyed_limiter::KeyedLimiter;
 use gantry_rpc::require;
@@ -519,6 +521,21 @@ impl NodeAgent for NodeService {
             multicast: found.multicast,
             broadcast: found.broadcast,
         }))
+    }
+
+    async fn read_metric(&self, request: Request<ReadMetricRequest>) -> Result<Response<ReadMetricReply>, Status> {
+        authorize(&request, &[Role::Server])?;
+        respond(scaling::read_metric(&self.shared, request.into_inner()).await)
+    }
+
+    async fn count_clients(
+        &self,
+        request: Request<CountClientsRequest>,
+    ) -> Result<Response<CountClientsReply>, Status> {
+        authorize(&request, &[Role::Server])?;
+        Ok(Response::new(
+            scaling::count_clients(&self.shared, request.get_ref()).await,
+        ))
     }
 
     async fn sum_usage(&self, request: Request<UsageQuery>) -> Result<Response<UsageSums>, Status> {

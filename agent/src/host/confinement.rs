@@ -9,9 +9,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use gantry_cgroup::{CgroupError, Group, Layout, Limits};
-use gantry_model::ByteSize;
+use gantry_cgroup::{CgroupError, Group, Layout, Limits, node_cpu};
 use gantry_model::spec::Resources;
+use gantry_model::{ByteSize, MilliCpu};
 use gantry_sys::{capability, seccomp};
 use landlock::{
     ABI, Access, AccessFs, Ruleset, RulesetAttr, RulesetCreatedAttr, RulesetError, RulesetStatus, path_beneath_rules,
@@ -181,13 +181,50 @@ pub(crate) fn memory_limit() -> ByteSize {
     ByteSize(memory.0 / MEMORY_DIVISOR).max(MEMORY_LIMIT_MIN)
 }
 
-/// Moves a process into the cgroup `name` below the agent's parent cgroup, which it shares with its draining predecessors. Blocks.
-pub(crate) fn limit_memory(pid: u32, cgroup_parent: &str, name: &str) -> Result<(), CgroupError> {
-    let resources = Resources {
-        memory_limit: Some(memory_limit()),
-        ..Resources::default()
+/// The cgroup of a process that serves the replicas' clients, and so has precedence over the replicas.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ProcessGroup {
+    /// The name of the cgroup, below the agent's parent cgroup.
+    pub(crate) name: &'static str,
+    /// Its weight, as a reservation of this percentage of the node's CPUs.
+    cpu_weight_percent: u64,
+    /// The percentage of the node's CPUs beyond which it is throttled.
+    cpu_limit_percent: Option<u64>,
+}
+
+impl ProcessGroup {
+    /// It outweighs all reservations together, because it holds the queues and measures the demand just when the node is overloaded.
+    /// The limit leaves the replicas a quarter in a flood.
+    pub(crate) const INGRESS: Self = Self {
+        name: "ingress",
+        cpu_weight_percent: 100,
+        cpu_limit_percent: Some(75),
     };
-    Group::create(&Layout::detect()?, cgroup_parent, name, &Limits::of(&resources)?)?.add(pid)
+
+    /// A query takes microseconds, so a small weight answers it at once, and bounds a flood.
+    pub(crate) const DNS: Self = Self {
+        name: "dns",
+        cpu_weight_percent: 10,
+        cpu_limit_percent: None,
+    };
+
+    /// Moves a process into this cgroup below the agent's parent cgroup. It shares that with its draining predecessors. Blocks.
+    pub(crate) fn add(self, pid: u32, cgroup_parent: &str) -> Result<(), CgroupError> {
+        let share = |percent: u64| MilliCpu(node_cpu().0 * percent / 100);
+        let resources = Resources {
+            memory_limit: Some(memory_limit()),
+            ..Resources::default()
+        };
+        let group = Group::create(&Layout::detect()?, cgroup_parent, self.name, &Limits::of(&resources)?)?;
+        group.add(pid)?;
+        // This comes last, because cgroup v1 rejects a quota above that of the parent.
+        let cpu = Resources {
+            cpu_reservation: share(self.cpu_weight_percent),
+            cpu_limit: self.cpu_limit_percent.map(share),
+            ..Resources::default()
+        };
+        group.update(&Limits::of(&cpu)?)
+    }
 }
 
 #[cfg(test)]

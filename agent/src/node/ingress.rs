@@ -22,7 +22,7 @@ use gantry_model::trial::Evidence;
 use tokio::sync::{Mutex, watch};
 
 use crate::config::AgentConfig;
-use crate::host::confinement::{limit_memory, memory_limit};
+use crate::host::confinement::{ProcessGroup, memory_limit};
 use crate::host::{blocking, faults};
 use crate::node::cluster_view::ClusterView;
 use crate::node::ingress_content::{IngressContent, IngressSelection};
@@ -302,12 +302,12 @@ impl ProcessSpec {
         }
     }
 
-    /// Limits the memory of a process. It serves even if that fails.
+    /// Sets the memory and the CPU of a process. It serves even if that fails.
     async fn limit(&self, process: &Handle) {
         if let Some(pid) = process.pid() {
             let parent = self.cgroup_parent.clone();
-            let limited = blocking(move || limit_memory(pid, &parent, "ingress")).await;
-            faults::record("limit the memory of the ingress", &limited);
+            let limited = blocking(move || ProcessGroup::INGRESS.add(pid, &parent)).await;
+            faults::record("set the limits of the ingress", &limited);
         }
     }
 }

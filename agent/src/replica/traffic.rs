@@ -41,7 +41,9 @@ pub(super) fn ports(item: &ReplicaAssignment) -> BTreeSet<u16> {
         .chain(labeled);
     let mut ports: BTreeSet<u16> = known.collect();
     // The connections that were held for a wake-up are released when it is ready, and would be refused.
-    if ports.is_empty() && item.spec.ports.is_empty() && !is_checked && item.spec.sleep_after().is_some() {
+    // A worker that its metric wakes may never listen.
+    let holds_connections = item.spec.sleep_after().is_some() && item.spec.metric_target().is_none();
+    if ports.is_empty() && item.spec.ports.is_empty() && !is_checked && holds_connections {
         ports.insert(ANY_PORT);
     }
     ports

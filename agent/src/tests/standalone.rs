@@ -138,7 +138,9 @@ fn resources(host: &Host) -> BTreeSet<String> {
     for hierarchy in std::fs::read_dir("/sys/fs/cgroup").into_iter().flatten().flatten() {
         let group = hierarchy.path().join(&host.cgroup_parent);
         let entries = std::fs::read_dir(&group).into_iter().flatten().flatten();
-        let groups = entries.filter(|entry| entry.path().is_dir() && entry.file_name() != crate::drivers::dns::CGROUP);
+        let groups = entries.filter(|entry| {
+            entry.path().is_dir() && entry.file_name() != crate::host::confinement::ProcessGroup::DNS.name
+        });
         resources.extend(groups.map(|entry| entry.path().display().to_string()));
     }
     resources

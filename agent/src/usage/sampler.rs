@@ -52,6 +52,7 @@ impl Sampler {
 
     /// Returns the usage of each replica that has a container. Blocks.
     pub(super) fn sample(mut self) -> (Self, Vec<(ReplicaKey, Values)>) {
+        super::supply::protect_reservations(&self.containers);
         let view = self.shared.cluster_view.load_full();
         let before = std::mem::take(&mut self.readings);
         let mut rows = Vec::new();

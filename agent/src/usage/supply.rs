@@ -66,6 +66,14 @@ pub(super) fn memory(containers: &Containers) -> Supply {
     )
 }
 
+/// Lets the memory reservations of the containers take effect. Blocks.
+pub(super) fn protect_reservations(containers: &Containers) {
+    let [_, parent] = enclosing_groups(containers);
+    if let Err(error) = parent.protect_reservations() {
+        tracing::debug!(%error, "failed to protect the reserved memory");
+    }
+}
+
 /// The root cgroup has limits if the node is itself a container.
 fn enclosing_groups(containers: &Containers) -> [Group; 2] {
     let (_, layout, parent) = containers.launcher();

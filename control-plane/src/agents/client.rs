@@ -6,13 +6,14 @@
 use std::task::{self, Poll};
 use std::time::Duration;
 
-use gantry_model::object::Node;
+use gantry_model::object::{Node, NodeStatus, Replica};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::MethodType;
 use gantry_proto::api::engine_client::EngineClient;
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_rpc::status::to_error;
 use gantry_rpc::{Channels, CheckedChannel, REQUEST_BYTES_MAX, Remote, WithLimits};
+use gantry_state::State;
 use hyper::{Request, Response};
 use tonic::Status;
 use tonic::body::Body;
@@ -23,6 +24,28 @@ use crate::context::Context;
 
 /// Unary methods that last as long as a user's backup repository takes.
 const REPOSITORY_METHODS: [&str; 3] = ["BackUpVolume", "ListSnapshots", "PrepareRestore"];
+
+/// Returns the node of a replica, unless it is down.
+pub(crate) fn node_of<'a>(state: &'a State, replica: &Replica) -> Result<&'a Node, ApiError> {
+    let id = replica.node.ok_or_else(|| {
+        ApiError::unavailable(replica.object(), "has not been placed on a node")
+            .hint(format!("run `gantry explain {}` for details", replica.id))
+    })?;
+    let removed = || {
+        ApiError::not_found(
+            replica.object(),
+            "its node was removed, along with its containers and logs",
+        )
+    };
+    let node = state.node(id).ok_or_else(removed)?;
+    if node.status == NodeStatus::Down {
+        return Err(ApiError::unavailable(
+            replica.object(),
+            format!("its node {} is down", node.name),
+        ));
+    }
+    Ok(node)
+}
 
 /// Returns a client for a node's agent.
 pub fn agent(context: &Context, node: &Node) -> NodeAgentClient<AgentChannel> {

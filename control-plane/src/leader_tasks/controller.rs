@@ -299,6 +299,7 @@ impl Driver {
             self.controller.record_sample(sample, clocks.monotonic);
         }
         self.controller.set_watchers(context.watches.cluster.load_full());
+        self.controller.set_client_counts(self.term.client_counts.load_full());
         let volatile = VolatileState {
             applied: &|node| self.term.acks().revision(node),
             lease_deadline: &|node| self.term.leases().granted_until(node),

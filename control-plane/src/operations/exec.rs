@@ -6,7 +6,7 @@ use futures::stream::{self, Stream, StreamExt};
 use gantry_kube_objects::Json;
 use gantry_leader::admission::policy::{ExecOptions, check_exec};
 use gantry_model::ApiError;
-use gantry_model::object::{Node, NodeStatus, Replica};
+use gantry_model::object::{Node, Replica};
 use gantry_proto::api::{
     ExecInput, ExecOutput, ExecStart, PortForwardInput, PortForwardOutput, exec_input, port_forward_input,
 };
@@ -15,7 +15,7 @@ use gantry_state::State;
 use serde_json::json;
 use tonic::{Status, Streaming};
 
-use crate::agents::client::agent;
+use crate::agents::client::{agent, node_of};
 use crate::context::Context;
 use crate::context::current_call::Call;
 use crate::context::lookup;
@@ -24,28 +24,6 @@ use crate::operations::dynamic_admission::{admit_connection, check_connection};
 
 pub fn agent_error(status: &Status) -> ApiError {
     to_error(status, "agent")
-}
-
-/// Returns the node of a replica, unless it is down.
-pub(crate) fn node_of<'a>(state: &'a State, replica: &Replica) -> Result<&'a Node, ApiError> {
-    let id = replica.node.ok_or_else(|| {
-        ApiError::unavailable(replica.object(), "has not been placed on a node")
-            .hint(format!("run `gantry explain {}` for details", replica.id))
-    })?;
-    let removed = || {
-        ApiError::not_found(
-            replica.object(),
-            "its node was removed, along with its containers and logs",
-        )
-    };
-    let node = state.node(id).ok_or_else(removed)?;
-    if node.status == NodeStatus::Down {
-        return Err(ApiError::unavailable(
-            replica.object(),
-            format!("its node {} is down", node.name),
-        ));
-    }
-    Ok(node)
 }
 
 /// Runs a process in a replica's container and proxies its streams.

@@ -24,7 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use self::connections::Connections;
-use super::exec::node_of;
+use crate::agents::client::node_of;
 use crate::context::Context;
 use crate::context::lookup::{self, qualify};
 use crate::context::watch_engine::{ResponseStream, next_update};

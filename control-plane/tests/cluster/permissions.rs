@@ -613,7 +613,7 @@ fn nodes(table: &mut Table) {
         AUTHENTICATED & !NODE,
     );
     table.service = "gantry.internal.v1.NodeAgent";
-    let methods = "ResolveTag ListTags GetMulticastUse \
+    let methods = "ResolveTag ListTags GetMulticastUse ReadMetric CountClients \
         Logs Exec PortForward GetBlob ImportImage ExportImage RemoveImage BeginUpload WriteUpload UploadStatus CancelUpload \
         RetainBlob PutManifest PinImage UnpinImage Diagnose CheckIsolation SumUsage GetCurrentUsage DescribeMove PullVolume FreezeVolumes \
         AnnounceStop BackUpVolume CheckBackups CancelBackup RenameVolume ListSnapshots PrepareRestore FetchManifest HashBlob MakeDelta GetPeakUsage";

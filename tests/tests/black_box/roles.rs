@@ -28,7 +28,6 @@ services:
         printf '#!/bin/sh\necho\necho %s $$(cat /data/claim)\n' $$SLOT > role
         printf '#!/bin/sh\necho\necho primary $$QUERY_STRING > /data/next; mv /data/next /data/claim\n' > promote
         chmod +x *
-        [ ! -e /data/recovering ] || echo recovering > /data/claim
         [ -e /data/claim ] || if [ $$SLOT = 1 ]; then echo primary 1; else echo standby; fi > /data/claim
         exec httpd -f -p 80 -h /tmp
     healthcheck: { test: [CMD, wget, -qO-, "http://127.0.0.1/cgi-bin/role"], interval: 300ms, timeout: 5s, retries: 100 }
@@ -266,8 +265,9 @@ fn a_survivor_is_notified_of_a_primary_that_crashes_on_a_node_that_stays_up() {
     let database = Database::start();
     let cluster = &database.cluster;
     database.until_answer("db", "1 primary 1");
-    // Like a database that recovers from a crash, it claims no role after its restart.
-    let _ = database.shell("db.1", "touch /data/recovering");
+    // Its claim ends before its container does, and it claims no role after its restart, like a database that recovers from a crash.
+    let _ = database.shell("db.1", "echo recovering > /data/claim");
+    database.until_explained("no primary");
     let members = cluster.until_ready("db", 3);
     let primary = members.iter().find(|member| member["slot"]["index"] == 1);
     let pid = primary.expect("the slot is filled")["observed"]["pid"].to_string();

@@ -1,6 +1,7 @@
 //! Scaling by demand: through overload, to zero and back.
 
-use std::io::{BufRead, BufReader};
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Stdio};
 
 use gantry_tests::{Cluster, ClusterSpec, CommandOutput, FileSystem, Lab, binary, until};
@@ -512,4 +513,105 @@ fn an_upload_on_an_excluded_node_follows_its_service_to_another_port() {
     let _ = apply(cluster, &restricted_web("81")).ok();
     until_asleep(cluster, "web");
     assert_eq!(finish(upload).ok().trim(), "1");
+}
+
+#[test]
+fn a_queue_wakes_and_scales_its_worker_and_a_failing_source_removes_nothing() {
+    let services = "  queue:
+    <<: *site
+    expose: [80]
+  worker:
+    image: busybox:v1
+    stop_grace_period: 0s
+    command: [sleep, '600']
+    x-gantry:
+      sleep_after: 4s
+      autoscale: { min: 0, max: 3, scale_down_after: 1s, metric: { service: queue, per_replica: 5, SOURCE } }
+";
+    let cluster = &start(1, 1, &services.replace("SOURCE", "exec: [cat, /www/length]"));
+    let set_length = |text: &str| {
+        let script = format!("echo {text} >/www/next; mv /www/next /www/length");
+        let _ = cluster.gantry(&["exec", "queue.1", "--", "sh", "-c", &script]).ok();
+    };
+    let until_explained = |expected: &str| {
+        until(&format!("explain has '{expected}'"), || {
+            let why = cluster.gantry(&["explain", "worker"]).out;
+            why.contains(expected).then_some(()).ok_or(why)
+        });
+    };
+    set_length("0");
+    until_asleep(cluster, "worker");
+    set_length("12");
+    let ids = |replicas: Vec<serde_json::Value>| {
+        BTreeSet::from_iter(replicas.iter().map(|replica| replica["id"].to_string()))
+    };
+    let workers = ids(cluster.until_ready("worker", 3));
+    set_length("many");
+    until_explained("no replica is removed: queue.1: expected one number of at least 0, but got 'many'");
+
+    let by_http = services.replace("SOURCE", "http: { port: 80, path: /length }");
+    let _ = apply(cluster, &format!("{BASE}{by_http}")).ok();
+    assert_eq!(ids(cluster.until_ready("worker", 3)), workers);
+    set_length("0");
+    until_asleep(cluster, "worker");
+}
+
+#[test]
+fn a_scale_in_removes_idle_replicas_and_waits_for_a_stream_longer_than_an_update() {
+    let services = "  web:
+    <<: *site
+    stop_grace_period: 1s
+    stop_signal: KILL
+    deploy: { replicas: 3, update_config: { monitor: 0s } }
+    x-gantry: { ingress: { host: web.test, port: 80 } }
+";
+    let cluster = &start(1, 1, services);
+    let replicas = cluster.until_ready("web", 3);
+    // The ingress prefers a replica without requests, so the streams have one each.
+    let mut streams = [0; 2].map(|_| send(cluster, "/cgi-bin/stream?12", &["-N"]));
+    for stream in &mut streams {
+        let mut first = [0; 4];
+        let output = stream.stdout.as_mut().expect("it is piped");
+        output.read_exact(&mut first).expect("the stream has two lines");
+    }
+    let _ = cluster.gantry(&["service", "scale", "shop/web=1"]).ok();
+    for stream in streams {
+        assert_eq!(finish(stream).ok().lines().count(), 10);
+    }
+    until("one of the replicas remains", || {
+        let left = cluster.replicas("web")?;
+        let is_kept = matches!(&left[..], [only] if replicas.iter().any(|replica| replica["id"] == only["id"]));
+        is_kept.then_some(()).ok_or(format!("{left:?}"))
+    });
+}
+
+#[test]
+fn the_ingress_outweighs_a_reservation_and_that_outweighs_a_smaller_one() {
+    let services = "  large:
+    <<: *site
+    deploy: { resources: { reservations: { cpus: '0.5' } } }
+  small:
+    <<: *site
+    deploy: { resources: { reservations: { cpus: '0.1' } } }
+  web:
+    <<: *site
+    x-gantry: { ingress: { host: web.test, port: 80 } }
+";
+    let cluster = &start(1, 1, services);
+    let host = &cluster.agents()[0];
+    // Prints the weight of a sibling of the cgroup of process `$1`, with cgroup v1 or v2.
+    let script = r#"group=$(sed -n 's/^[0-9]*:cpu\(,cpuacct\)\?://p' /proc/$1/cgroup)
+        if [ "$group" ]; then cat /sys/fs/cgroup/cpu$group/../$2/cpu.shares
+        else cat /sys/fs/cgroup$(sed -n 's/^0:://p' /proc/$1/cgroup)/../$2/cpu.weight; fi"#;
+    let replicas = ["large", "small", "web"].map(|service| cluster.until_ready(service, 1).remove(0));
+    let pid = replicas[0]["observed"]["pid"].to_string();
+    let names = replicas.iter().filter_map(|replica| replica["id"].as_str());
+    let weights = Vec::from_iter(["ingress"].into_iter().chain(names).map(|name| {
+        let weight = cluster.lab.exec(host, &["sh", "-c", script, "sh", &pid, name]).ok();
+        weight.trim().parse::<u64>().expect("a weight")
+    }));
+    assert!(
+        weights.len() == 4 && weights.is_sorted_by(|first, next| first > next),
+        "{weights:?}"
+    );
 }

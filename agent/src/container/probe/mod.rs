@@ -98,6 +98,38 @@ pub(crate) async fn run_probe(target: Target<'_>, action: &ProbeAction, timeout:
     }
 }
 
+/// Runs a command, or sends a request, and returns its output or the body of its response.
+pub(crate) async fn read_output(
+    target: Target<'_>,
+    action: &ProbeAction,
+    timeout: DurationMs,
+) -> Result<String, ActionError> {
+    let ProbeAction::Http(request) = action else {
+        return match run_probe(target, action, timeout).await {
+            (0, output) => Ok(output),
+            (NOT_EXECUTED, reason) => Err(ActionError::Declared { reason }),
+            (status, output) => Err(ActionError::ExitedWithOutput {
+                program: "the command".to_string(),
+                status,
+                output: output.trim().to_string(),
+            }),
+        };
+    };
+    let exchange = async {
+        let response = protocols::http(target.connect(None, request.port).await?, request).await?;
+        match response.status.is_success() {
+            true => Ok(String::from_utf8_lossy(&response.body).into_owned()),
+            false => Err(ProbeError::HttpStatus {
+                status: response.status.as_u16(),
+            }),
+        }
+    };
+    within(timeout, exchange).await.map_err(|source| ActionError::Http {
+        request: Box::new(request.clone()),
+        source,
+    })
+}
+
 /// Runs hooks in order until one fails, and returns the reason for that. A command outlives a dropped future, but not
 /// its container.
 pub(crate) async fn run_hooks(target: Target<'_>, hooks: &[Hook]) -> Result<(), ActionError> {
@@ -138,7 +170,7 @@ impl Target<'_> {
         let host = request.host.clone().unwrap_or_else(|| self.route.address.to_string());
         for _ in 0..REQUESTS_MAX {
             let stream = self.connect(request.host.as_deref(), request.port).await?;
-            let location = protocols::http(stream, &request).await?;
+            let location = protocols::http(stream, &request).await?.location;
             let Some(location) = location.filter(|_| request.follows_redirects) else {
                 return Ok(String::new());
             };

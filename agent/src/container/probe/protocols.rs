@@ -30,10 +30,19 @@ const BODY_BYTES_MAX: usize = 10 << 10;
 /// Length of the prefix of a gRPC message: a compression flag and the length.
 const GRPC_PREFIX_BYTES: usize = 5;
 
-/// Sends the request and checks the status. Returns the location of a redirect.
-pub(super) async fn http(stream: TcpStream, request: &HttpGet) -> Result<Option<String>, ProbeError> {
+/// The response to a request.
+pub(super) struct Response {
+    pub(super) status: StatusCode,
+    /// Set for a redirect.
+    pub(super) location: Option<String>,
+    /// Empty if it is too large or incomplete.
+    pub(super) body: Bytes,
+}
+
+/// Sends the request and checks the status.
+pub(super) async fn http(stream: TcpStream, request: &HttpGet) -> Result<Response, ProbeError> {
     let peer = stream.peer_addr()?;
-    let (status, location) = if request.tls {
+    let response = if request.tls {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()?
@@ -45,8 +54,9 @@ pub(super) async fn http(stream: TcpStream, request: &HttpGet) -> Result<Option<
     } else {
         get(stream, peer, request).await?
     };
+    let status = response.status;
     if status.is_success() || status.is_redirection() || request.ignores_status {
-        Ok(location.filter(|_| status.is_redirection()))
+        Ok(response)
     } else {
         Err(ProbeError::HttpStatus {
             status: status.as_u16(),
@@ -54,7 +64,7 @@ pub(super) async fn http(stream: TcpStream, request: &HttpGet) -> Result<Option<
     }
 }
 
-async fn get<S>(stream: S, peer: SocketAddr, request: &HttpGet) -> Result<(StatusCode, Option<String>), ProbeError>
+async fn get<S>(stream: S, peer: SocketAddr, request: &HttpGet) -> Result<Response, ProbeError>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
@@ -83,9 +93,13 @@ where
     let status = response.status();
     let location = response.headers().get(hyper::header::LOCATION);
     let location = location.and_then(|value| value.to_str().ok()).map(str::to_string);
-    // Read only so that the server sees no reset.
-    let _ = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await;
-    Ok((status, location))
+    // A probe reads it too, so that the server sees no reset.
+    let body = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await;
+    Ok(Response {
+        status,
+        location: location.filter(|_| status.is_redirection()),
+        body: body.map(|body| body.to_bytes()).unwrap_or_default(),
+    })
 }
 
 /// Shuts a connection down when dropped. The HTTP/2 client's own task would otherwise wait for the server.
@@ -171,7 +185,8 @@ mod tests {
             };
             let stream = TcpStream::connect(address).await.expect("connected");
             let (head, result) = tokio::join!(server, http(stream, &request));
-            assert_eq!(result.map_err(|error| error.to_string()), expected);
+            let location = result.map(|response| response.location);
+            assert_eq!(location.map_err(|error| error.to_string()), expected);
             assert!(head.starts_with("GET /ready?a=1 HTTP/1.1\r\n"), "{head}");
             assert!(
                 head.contains("host: shop\r\n") && head.matches("host:").count() == 1,

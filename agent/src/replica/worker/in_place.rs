@@ -243,7 +243,10 @@ impl Worker {
                 .or(total(|resources| Some(resources.cpu_limit?.0)).map(MilliCpu)),
             memory_limit: own.memory_limit.or(memory.map(capped)),
             memory_reservation: spec.reserved().1,
-            cpu_shares: shares.map(|shares| shares.min(CPU_SHARES_MAX)),
+            cpu_reservation: spec.reserved().0,
+            cpu_shares: shares
+                .map(|shares| shares.min(CPU_SHARES_MAX))
+                .filter(|_| spec.reserved().0 == MilliCpu::ZERO),
             ..Resources::default()
         }))
     }

@@ -25,6 +25,7 @@ use tonic::server::NamedService;
 use tower::ServiceExt;
 
 use crate::access::NODE_HEADER;
+use crate::agents::client::node_of;
 use crate::context::Context;
 use crate::context::current_call::Call;
 use crate::context::lookup;
@@ -97,7 +98,7 @@ async fn node_of_replica<'a>(
     let missing = || ApiError::not_found(format!("replica {namespace}/{id}"), "not found");
     let replica = replica.ok_or_else(missing)?;
     if method == "StatsContainers" {
-        return exec::node_of(state, replica);
+        return node_of(state, replica);
     }
     let mut options = call.exec_options;
     // Files are read and written as the container's root user.

@@ -91,6 +91,8 @@ pub struct TermHandle {
     node_clocks: Mutex<NodeClocks>,
     sources: Mutex<IdMap<NodeId, IpAddr>>,
     acks: Mutex<Acknowledgements>,
+    /// The connections of the replicas of services that scale in.
+    pub client_counts: ArcSwap<gantry_leader::ClientCounts>,
     /// Agent metrics that the controller has not consumed yet.
     report_metrics: Mutex<Vec<MetricSample>>,
     subscribers: Mutex<Subscribers>,
@@ -213,6 +215,7 @@ impl TermHandle {
             node_clocks: Mutex::default(),
             sources: Mutex::default(),
             acks: Mutex::default(),
+            client_counts: ArcSwap::default(),
             report_metrics: Mutex::default(),
             subscribers: Mutex::default(),
             revision: watch::Sender::new(0),

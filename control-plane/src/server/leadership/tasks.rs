@@ -2,9 +2,9 @@
 
 use crate::api::kubernetes::{CheckApiServices, CollectAggregated, ControlGateways, PollAutoscalers};
 use crate::leader_tasks::{
-    AllocateAddresses, BackUpVolumes, CollectWatches, DeleteVolumes, EmptyTrash, EndIngressDrains, ExpirePreviousLease,
-    InheritBackupPolicies, PublishServers, PublishUnreachable, PullImages, PurgeCopies, RenameVolumes,
-    RenewCertificates, RotateTunnelKeys,
+    AllocateAddresses, BackUpVolumes, CollectWatches, CountClients, DeleteVolumes, EmptyTrash, EndIngressDrains,
+    ExpirePreviousLease, InheritBackupPolicies, PublishServers, PublishUnreachable, PullImages, PurgeCopies,
+    ReadMetrics, RenameVolumes, RenewCertificates, RotateTunnelKeys,
 };
 use crate::operations::sign_in::RecheckSessions;
 use crate::recovery::AnnounceRecovery;
@@ -30,6 +30,10 @@ pub fn start_all(runner: &Runner) {
     runner.start::<EndIngressDrains>();
     runner.start::<RenewCertificates>();
     runner.start::<RotateTunnelKeys>();
+
+    // Scaling
+    runner.start::<ReadMetrics>();
+    runner.start::<CountClients>();
 
     // Images
     runner.start::<PullImages>();

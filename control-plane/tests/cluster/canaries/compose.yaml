@@ -36,16 +36,16 @@ x-reached:
 # The keys that the manifest omits.
 x-omitted:
   numbers, durations, addresses and fixed words: >-
-    allow attachable autoscale backend_timeout backoff_limit balance batch bind body_max burst canary cgroup completions
+    allow attachable backend_timeout backoff_limit balance batch bind body_max burst canary cgroup completions
     concurrency condition config count cpu cpu_period cpu_quota cpu_rt_period cpu_rt_runtime cpu_shares cpus cpuset
     create_host_path credentials daily deadline delay deny device_read_bps device_read_iops device_write_bps
     device_write_iops disable drain_timeout effect enable_ipv4 enable_ipv6 endpoint_mode every exclusive
     exempt external failed failure_action failure_threshold gang_min gid gpus hard history hold host_ip hourly indexed
     initial_delay internal interval ipam ipv4_address ipv6_address isolation job keep kubernetes_store last limits
-    max max-file max-size
+    max-file max-size
     max_age max_attempts max_failure_ratio max_replicas_per_node max_skew max_unavailable mem_limit mem_reservation
     mem_swappiness memory memswap_limit min monitor monthly nocopy oom_kill_disable oom_score_adj order parallelism
-    passthrough per_replica per_slot percent period pids pids_limit prefer privileged progress_deadline promote
+    passthrough per_slot percent period pids pids_limit prefer privileged progress_deadline promote
     propagation protocol published pull_policy pull_refresh_after rate rate_limit read_only rebalance recursive replicas
     raw_path request_id
     request_timeout requests requests_per_second required reserve restart restart_policy retries rollback_config rule
@@ -172,6 +172,11 @@ services:
     x-gantry:
       disruption: {group: quorum}
       stateful: {role: {exec: [role, value]}, can_stop: [check, value], switchover: [switch, value], member_lost: [tell, value]}
+
+  worker:
+    image: app:v1
+    x-gantry:
+      autoscale: {max: 2, metric: {service: members, exec: [length, value], per_replica: 5}}
 
   # No node fits it.
   pending:

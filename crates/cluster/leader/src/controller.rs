@@ -232,6 +232,11 @@ impl Controller {
         self.acks.watchers = watchers;
     }
 
+    /// Replaces the connections of the replicas of services that scale in. From the first call on, a scale-in waits for its counts.
+    pub fn set_client_counts(&mut self, counts: Arc<crate::ClientCounts>) {
+        self.acks.clients = Some(counts);
+    }
+
     /// Replaces the history by which the ages of jobs are measured.
     pub fn set_clock_history(&mut self, history: Arc<ClockHistory>) {
         self.acks.clock.history = Some(history);

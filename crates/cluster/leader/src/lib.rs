@@ -25,12 +25,14 @@ pub mod advice;
 pub mod attachments;
 pub mod builds;
 pub mod catalog;
+mod client_counts;
 pub mod clocks;
 mod controller;
 pub mod dispatch;
 pub mod follow;
 pub mod image_access;
 pub mod image_nodes;
+mod metric_source;
 mod nodes;
 pub mod refused_nodes;
 mod session;
@@ -41,8 +43,10 @@ pub mod volumes;
 pub mod watchers;
 mod writes;
 
+pub use client_counts::ClientCounts;
 pub use clocks::Clocks;
 pub use controller::{Controller, OutcomeUnknown, TermStatus, VolatileState};
+pub use metric_source::{NoMetricSource, metric_source};
 pub use nodes::{
     Leases, NodeInfo, Report, Withdrawal, concealed_message, duplicate, is_valid_name, promotion_event, register,
     register_all, report, rerun_warning,

@@ -83,6 +83,7 @@ pub use scaling::sleep::{reason_to_be_awake, scheduled_awake};
 pub use scaling::waking::is_waking;
 pub use service::{reconcile, reconcile_in_pass, request_for};
 pub use slots::backoff::{BACKOFF_FIRST, BACKOFF_MAX};
+pub use slots::clients::replicas_to_count;
 pub use slots::fence::may_abandon;
 pub use slots::overlap::must_listen;
 pub use slots::turns::TURN_WAIT_MAX;

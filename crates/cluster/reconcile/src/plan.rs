@@ -1,10 +1,11 @@
 //! The inputs and the result of reconciling a service, and the types that the policies share.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::object::{Replica, Slot};
+use gantry_model::demand::Clients;
+use gantry_model::object::{Replica, Service, Slot};
 use gantry_model::spec::UpdateOrder;
-use gantry_model::{DurationMs, NodeId, Timestamp};
+use gantry_model::{DurationMs, NodeId, ReplicaId, Timestamp};
 use gantry_scheduler::Request;
 use gantry_state::{Op, Precondition, State};
 
@@ -17,6 +18,13 @@ pub trait Acks {
     /// Returns what the clients that watch the endpoint of a draining replica have been sent.
     fn watch_status(&self, _replica: &Replica) -> WatchStatus {
         WatchStatus::Unwatched
+    }
+
+    /// Returns the connections of [the replicas of a service that scales in](crate::replicas_to_count), or `None` while they are being
+    /// counted. A replica that is missing has none.
+    fn clients(&self, _service: &Service) -> Option<&BTreeMap<ReplicaId, Clients>> {
+        static NONE: BTreeMap<ReplicaId, Clients> = BTreeMap::new();
+        Some(&NONE)
     }
 
     /// Returns the monotonic time since the node's last lease expired, or `None` if it may still hold one or that is

@@ -17,6 +17,7 @@ use gantry_state::{Change, Key, Object, State};
 use crate::allocation::{Allocation, ServiceUsage};
 use crate::allocations::Allocations;
 use crate::classes::Classes;
+use crate::cost::ReplicaSizes;
 use crate::fragmentation::DeviceDemand;
 use crate::image::Image;
 use crate::load::{Estimate, Measured};
@@ -38,6 +39,7 @@ pub struct SchedulerCache {
     pub(crate) held_nodes: BTreeMap<NodeId, ServiceId>,
     pub(crate) allocations: Allocations,
     pub(crate) device_demand: DeviceDemand,
+    pub(crate) replica_sizes: ReplicaSizes,
     pub(crate) services: IdMap<ServiceId, ServiceUsage>,
     specs: IdMap<(ServiceId, u32), Arc<ServiceSpec>>,
     reservations: BTreeMap<(ServiceId, u32), Arc<Reservation>>,
@@ -385,6 +387,7 @@ impl SchedulerCache {
         service.allocate(&held);
         if held.holds {
             self.device_demand.add(&held.reservation);
+            self.replica_sizes.add(&held.reservation);
         }
         self.nodes.edit(held.node, |used| used.allocate(&held));
         if let Some(before) = self.allocations.insert(replica, held) {
@@ -416,6 +419,7 @@ impl SchedulerCache {
         }
         if held.holds {
             self.device_demand.subtract(&held.reservation);
+            self.replica_sizes.subtract(&held.reservation);
         }
         self.nodes.edit(held.node, |used| used.release(held));
         self.nodes.remove_if_empty(held.node);
@@ -582,6 +586,7 @@ impl PartialEq for SchedulerCache {
     fn eq(&self, other: &Self) -> bool {
         self.canonical() == other.canonical()
             && self.device_demand == other.device_demand
+            && self.replica_sizes == other.replica_sizes
             && self.images == other.images
             && self.strategy == other.strategy
             && self.vacancy == other.vacancy

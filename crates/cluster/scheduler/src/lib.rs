@@ -20,6 +20,7 @@ mod cache;
 mod classes;
 mod constraint;
 mod context;
+mod cost;
 mod counts;
 mod devices;
 mod disruptions;

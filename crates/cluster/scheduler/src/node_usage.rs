@@ -8,9 +8,10 @@ use gantry_model::{ByteSize, MilliCpu, NodeId, SmallMap};
 
 use crate::address::AddressAllocator;
 use crate::allocation::Allocation;
+use crate::cost::NodeCost;
 use crate::devices::{DeviceShortage, NodeDevices};
 use crate::load::{EstimateTotals, Load};
-use crate::reservation::{HostPort, Reservation};
+use crate::reservation::{HostPort, Reservation, decrease};
 
 /// The usage of one node ID. The node's record may not have arrived yet, or may be deleted already.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,6 +21,7 @@ pub(crate) struct NodeUsage {
     /// Allocatable resources, derived from the record.
     pub(crate) cpu_allocatable: MilliCpu,
     pub(crate) memory_allocatable: ByteSize,
+    pub(crate) cost: NodeCost,
     pub(crate) allocated: ResourceTotals,
     /// The part of `allocated` that belongs to terminating replicas.
     pub(crate) terminating: ResourceTotals,
@@ -93,6 +95,8 @@ pub(crate) struct HotFields {
     /// Of all kinds together, rounded up.
     pub(crate) devices_free: u16,
     pub(crate) occupancy: Occupancy,
+    /// See [`NodeCost::price`].
+    pub(crate) price: i8,
 }
 
 impl HotFields {
@@ -110,6 +114,7 @@ impl NodeUsage {
             node: None,
             cpu_allocatable: MilliCpu::ZERO,
             memory_allocatable: ByteSize::ZERO,
+            cost: NodeCost::default(),
             allocated: ResourceTotals::default(),
             terminating: ResourceTotals::default(),
             by_priority: SmallMap::new(),
@@ -125,6 +130,7 @@ impl NodeUsage {
     pub(crate) fn set_record(&mut self, node: Option<Node>) {
         self.cpu_allocatable = node.as_ref().map_or(MilliCpu::ZERO, Node::allocatable_cpu);
         self.memory_allocatable = node.as_ref().map_or(ByteSize::ZERO, Node::allocatable_memory);
+        self.cost = node.as_ref().map(NodeCost::of).unwrap_or_default();
         self.devices.set_record(node.as_ref());
         self.node = node;
     }
@@ -149,7 +155,7 @@ impl NodeUsage {
         )
     }
 
-    const fn occupancy(&self) -> Occupancy {
+    pub(crate) const fn occupancy(&self) -> Occupancy {
         if self.packable_replicas > 0 {
             Occupancy::InUse
         } else if self.allocated.replicas > self.global.replicas {
@@ -239,6 +245,7 @@ impl NodeUsage {
             ),
             devices_free: u16::try_from(devices_free).unwrap_or(u16::MAX),
             occupancy: self.occupancy(),
+            price: self.cost.price,
         }
     }
 
@@ -300,19 +307,6 @@ impl NodeUsage {
         }
         for port in &reservation.ports {
             decrease(&mut self.ports, port, 1);
-        }
-    }
-}
-
-fn decrease<K, V>(map: &mut BTreeMap<K, V>, key: &K, by: V)
-where
-    K: Ord,
-    V: Copy + Default + PartialEq + PartialOrd + std::ops::Sub<Output = V>,
-{
-    if let Some(value) = map.get_mut(key) {
-        *value = if *value > by { *value - by } else { V::default() };
-        if *value == V::default() {
-            map.remove(key);
         }
     }
 }

@@ -3,6 +3,7 @@
 //! **Invariant:** a node's index is stable while it has a record or allocations. It may be reused afterwards, which the
 //! change log records.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::id_map::IdMap;
@@ -10,6 +11,7 @@ use gantry_model::object::Node;
 use gantry_model::{ByteSize, MilliCpu, NodeId};
 
 use crate::NodeIx;
+use crate::cost::size_of;
 use crate::node_usage::{HotFields, NodeUsage, Occupancy};
 
 /// All nodes that have a record or allocations.
@@ -41,6 +43,8 @@ pub(crate) struct Nodes {
 pub(crate) struct IdleNode {
     pub(crate) devices_free: u16,
     pub(crate) occupancy: Occupancy,
+    price: i8,
+    size: Reverse<u64>,
     id: NodeId,
     pub(crate) node: NodeIx,
 }
@@ -48,9 +52,11 @@ pub(crate) struct IdleNode {
 impl IdleNode {
     /// Returns `None` if the node is in use.
     fn of(node: NodeIx, hot: &HotFields) -> Option<Self> {
-        (hot.occupancy != Occupancy::InUse).then_some(Self {
+        (hot.occupancy != Occupancy::InUse).then(|| Self {
             devices_free: hot.devices_free,
             occupancy: hot.occupancy,
+            price: hot.price,
+            size: Reverse(size_of(MilliCpu(hot.cpu_free), ByteSize(hot.memory_free))),
             id: NodeId(hot.id),
             node,
         })
@@ -61,11 +67,15 @@ impl IdleNode {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Capacity {
     pub(crate) nodes: u64,
+    pub(crate) nodes_in_use: u64,
     pub(crate) nodes_with_devices: u64,
     pub(crate) cpu: u64,
     pub(crate) memory: u64,
     pub(crate) cpu_allocated: u64,
     pub(crate) memory_allocated: u64,
+    /// The part of `cpu` on nodes that are in use.
+    pub(crate) cpu_in_use: u64,
+    pub(crate) memory_in_use: u64,
 }
 
 impl Capacity {
@@ -74,19 +84,24 @@ impl Capacity {
             return Self::default();
         }
         let (cpu, memory) = used.packable();
+        let is_in_use = used.occupancy() == Occupancy::InUse;
         Self {
             nodes: 1,
+            nodes_in_use: is_in_use.into(),
             nodes_with_devices: u64::from(!used.devices.pools.is_empty()),
             cpu: cpu.0,
             memory: memory.0,
             cpu_allocated: (used.allocated.cpu - used.global.cpu).0,
             memory_allocated: (used.allocated.memory - used.global.memory).0,
+            cpu_in_use: if is_in_use { cpu.0 } else { 0 },
+            memory_in_use: if is_in_use { memory.0 } else { 0 },
         }
     }
 
     fn replace(&mut self, before: Self, after: Self) {
         let fields = [
             (&mut self.nodes, before.nodes, after.nodes),
+            (&mut self.nodes_in_use, before.nodes_in_use, after.nodes_in_use),
             (
                 &mut self.nodes_with_devices,
                 before.nodes_with_devices,
@@ -100,6 +115,8 @@ impl Capacity {
                 before.memory_allocated,
                 after.memory_allocated,
             ),
+            (&mut self.cpu_in_use, before.cpu_in_use, after.cpu_in_use),
+            (&mut self.memory_in_use, before.memory_in_use, after.memory_in_use),
         ];
         for (field, before, after) in fields {
             *field = field.saturating_sub(before).saturating_add(after);
@@ -169,6 +186,23 @@ impl Nodes {
     /// Iterates over the idle nodes, in ascending order.
     pub(crate) fn idle(&self) -> impl Iterator<Item = IdleNode> {
         self.idle.iter().copied()
+    }
+
+    /// Returns how many of the `idle` nodes it takes to provide these millicores and bytes, or else their number.
+    pub(crate) fn count_to_cover(&self, idle: impl Iterator<Item = IdleNode>, mut missing: (u64, u64)) -> usize {
+        let mut count = 0;
+        for IdleNode { node, .. } in idle {
+            if missing == (0, 0) {
+                break;
+            }
+            let hot = &self.hot[node as usize];
+            missing = (
+                missing.0.saturating_sub(hot.cpu_free),
+                missing.1.saturating_sub(hot.memory_free),
+            );
+            count += 1;
+        }
+        count
     }
 
     pub(crate) const fn capacity(&self) -> Capacity {

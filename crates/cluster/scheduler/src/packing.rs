@@ -3,6 +3,7 @@
 //! A node with full memory and idle CPU strands that CPU. The cost of a placement is the increase in stranded
 //! resources, relative to the CPU-to-memory ratio of the cluster's demand (fragmentation gradient descent; Weng et al.,
 //! USENIX ATC 2023). If nothing is stranded, the fullest node wins, which keeps an application on few nodes.
+//! So it does while more nodes are in use than the demand needs: lightly used nodes strand little, so they would never drain.
 //!
 //! Global replicas only make their nodes smaller: a node is idle until another replica reserves something on it.
 //! Idle nodes are used when nothing else fits, or when the batch as a whole requires them. A large cluster also opens
@@ -37,7 +38,31 @@ const AHEAD_ONE_IN: u64 = 5;
 
 /// One in this many of the nodes that a backlog needs may be used early. Using all would leave no idle node for its
 /// large replicas.
-const BACKLOG_ONE_IN: u64 = 4;
+const BACKLOG_ONE_IN: u128 = 4;
+
+/// One extra node for this many needed ones is no surplus: a cluster that only grows strands about as much.
+const SURPLUS_ONE_IN: u64 = 25;
+
+/// Nodes are compared by the exponent and this many bits of the mantissa of what they hold, which makes two steps per doubling.
+const SMALLNESS_PRECISION_BITS: u32 = 1;
+
+/// Makes memory comparable with CPU, at 4 GiB per core.
+const MILLICORES_PER_BYTE: f64 = 1000.0 / (4_u64 << 30) as f64;
+
+/// How cheaply a node holds the demand of the cluster. Lower is better; see [`crate::cost`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Economy {
+    price: i8,
+    smallness: u16,
+}
+
+impl Economy {
+    /// That of a node which is used only if no other fits.
+    pub(crate) const LAST: Self = Self {
+        price: i8::MAX,
+        smallness: u16::MAX,
+    };
+}
 
 /// The total reservation of replicas in later batches. Only a hint: it affects scoring, never filtering.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -90,33 +115,63 @@ pub(crate) struct Demand {
     memory: f64,
     /// The batch's share of the demand, from 0 to 1.
     batch: f64,
-    /// Minimum number of nodes for the demand, plus a fraction of those for the backlog.
-    pub(crate) needed: u64,
-    /// Number of additional nodes that may be opened early.
-    pub(crate) ahead: u64,
+    /// The millicores and bytes that the nodes in use must have for the batch and a fraction of the backlog.
+    required: (u64, u64),
+    /// Whether more nodes are in use than that needs.
+    has_surplus: bool,
+    /// Nodes may be opened early until this many are in use.
+    pub(crate) ahead_until: u64,
 }
 
 impl Demand {
     /// Computes the demand for a batch of the given millicores and bytes.
     pub(crate) fn of(capacity: Capacity, (cpu, memory): (u64, u64), backlog: Backlog) -> Self {
         let both = |now: u64, later: u128| now.saturating_add(u64::try_from(later).unwrap_or(u64::MAX));
-        let whole = (both(cpu, backlog.cpu), both(memory, backlog.memory));
-        let all_cpu = capacity.cpu_allocated.saturating_add(whole.0) as f64;
-        let all_memory = capacity.memory_allocated.saturating_add(whole.1) as f64;
-        let needed = capacity.nodes_needed(cpu, memory);
-        let later = capacity.nodes_needed(whole.0, whole.1).saturating_sub(needed);
+        let all_cpu = capacity.cpu_allocated.saturating_add(both(cpu, backlog.cpu)) as f64;
+        let all_memory = capacity.memory_allocated.saturating_add(both(memory, backlog.memory)) as f64;
+        let due_cpu = both(cpu, backlog.cpu / BACKLOG_ONE_IN);
+        let due_memory = both(memory, backlog.memory / BACKLOG_ONE_IN);
+        let ahead = capacity.nodes_needed(0, 0).saturating_sub(AHEAD_FROM_NODES) / AHEAD_ONE_IN;
+        let enough = capacity.nodes_needed(due_cpu, due_memory).saturating_add(ahead);
         Self {
             cpu: all_cpu,
             memory: all_memory,
             batch: f64::midpoint(cpu as f64 / all_cpu.max(1.0), memory as f64 / all_memory.max(1.0)),
-            needed: needed + later / BACKLOG_ONE_IN,
-            ahead: capacity.nodes_needed(0, 0).saturating_sub(AHEAD_FROM_NODES) / AHEAD_ONE_IN,
+            required: (
+                capacity.cpu_allocated.saturating_add(due_cpu),
+                capacity.memory_allocated.saturating_add(due_memory),
+            ),
+            has_surplus: capacity.nodes_in_use > enough.saturating_add(enough / SURPLUS_ONE_IN),
+            ahead_until: if ahead > 0 { enough } else { 0 },
+        }
+    }
+
+    /// Returns the millicores and bytes that the nodes in use lack.
+    pub(crate) const fn shortfall(&self, capacity: Capacity) -> (u64, u64) {
+        (
+            self.required.0.saturating_sub(capacity.cpu_in_use),
+            self.required.1.saturating_sub(capacity.memory_in_use),
+        )
+    }
+
+    /// Returns how well a node suits the demand by its price and its size.
+    #[inline]
+    pub(crate) fn economy(&self, hot: &HotFields) -> Economy {
+        // The resource that runs out first decides how much of the demand a node holds. The divisor only removes the size of the demand.
+        let nodes_needed = (self.cpu * hot.cpu_scale).max(self.memory * hot.memory_scale);
+        let smallness = (nodes_needed / (self.cpu + self.memory * MILLICORES_PER_BYTE)) as f32;
+        Economy {
+            price: hot.price,
+            smallness: (smallness.to_bits() >> (f32::MANTISSA_DIGITS - 1 - SMALLNESS_PRECISION_BITS)) as u16,
         }
     }
 
     /// Returns the share of the node stranded per share reserved. Negative if the replica uses stranded resources.
     #[inline]
     pub(crate) fn cost(&self, hot: &HotFields, reservation: &Reservation) -> f64 {
+        if self.has_surplus {
+            return 0.0;
+        }
         let cpu_is_scarce = self.cpu * hot.cpu_scale >= self.memory * hot.memory_scale;
         let shares = |cpu: f64, memory: f64| {
             let cpu = cpu * hot.cpu_scale;

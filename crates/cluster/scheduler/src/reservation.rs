@@ -183,3 +183,17 @@ fn number_of(port: &PortSpec, numbered: &[PortSpec]) -> Option<u16> {
     };
     numbered.iter().find(same)?.published
 }
+
+/// Lowers a count, and removes it at zero.
+pub(crate) fn decrease<K, V>(map: &mut BTreeMap<K, V>, key: &K, by: V)
+where
+    K: Ord,
+    V: Copy + Default + PartialEq + PartialOrd + std::ops::Sub<Output = V>,
+{
+    if let Some(value) = map.get_mut(key) {
+        *value = if *value > by { *value - by } else { V::default() };
+        if *value == V::default() {
+            map.remove(key);
+        }
+    }
+}

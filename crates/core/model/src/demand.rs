@@ -107,3 +107,30 @@ pub struct UsageSample {
     /// Whether it would have used more CPU time: it was throttled at its limit, or waited for a CPU.
     pub is_saturated: bool,
 }
+
+/// The connections of one replica, as its agent has counted them for a scale-in. Fewer are lower.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Clients {
+    /// Those that a stop would cut, such as streams, WebSockets and slow requests.
+    pub long: u32,
+    /// All that are open, including idle ones.
+    pub open: u32,
+}
+
+/// Parses the output of a [metric](crate::spec::MetricTarget), and returns it in thousandths. The output of a command includes standard
+/// error, so lines that are no number are ignored, but not a second number.
+///
+/// ```
+/// # use gantry_model::demand::parse_metric;
+/// assert_eq!(parse_metric("Warning: a password was given\n12\n"), Some(12_000));
+/// assert_eq!(parse_metric("0.5"), Some(500));
+/// for output in ["", "-1", "NaN", "inf", "1\n2", "12 jobs"] {
+///     assert_eq!(parse_metric(output), None);
+/// }
+/// ```
+#[must_use]
+pub fn parse_metric(output: &str) -> Option<u64> {
+    let mut numbers = output.lines().filter_map(|line| line.trim().parse::<f64>().ok());
+    let number = numbers.next().filter(|_| numbers.next().is_none())?;
+    (number.is_finite() && number >= 0.0).then(|| (number * 1000.0).ceil() as u64)
+}

@@ -60,8 +60,11 @@ pub struct MemberStatus {
     /// The progress of its handover.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub handover: Option<HandoverStatus>,
-    /// When its container was found to have ended while it was the primary, by the agent's clock; until its next claim. The leader
-    /// sets it, because an agent forgets the claims at a reboot.
+    /// Whether its last claim, which has expired, was that of the primary. The leader sets this and the next field, because an agent
+    /// forgets the claims when it starts.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub was_primary: bool,
+    /// When the container that made that claim was found to have ended, by the agent's clock.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub interrupted_at: Option<Timestamp>,
 }

@@ -105,6 +105,12 @@ impl MilliCpu {
     pub const fn cores(cores: u64) -> Self {
         Self(cores * 1000)
     }
+
+    /// Returns the CPU shares that Kubernetes derives from a request of this size: 1024 per core, within the kernel's bounds.
+    #[must_use]
+    pub fn to_shares(self) -> u64 {
+        (self.0.saturating_mul(1024) / 1000).clamp(2, 262_144)
+    }
 }
 
 impl ByteSize {

@@ -1,6 +1,8 @@
 //! The CPU controller: weight, quota per period, real-time budget, and usage.
 
+use std::num::NonZero;
 use std::path::Path;
+use std::sync::LazyLock;
 
 use gantry_model::MilliCpu;
 
@@ -20,6 +22,9 @@ const SHARES_MAX: u64 = 262_144;
 /// The range of v2 weights (`kernel/cgroup.h`, CGROUP_WEIGHT_MIN and MAX).
 const WEIGHT_MIN: u64 = 1;
 const WEIGHT_MAX: u64 = 10_000;
+/// The default weight in v1 and in v2.
+const SHARES_DEFAULT: u64 = 1024;
+const WEIGHT_DEFAULT: u64 = 100;
 /// Nanoseconds, the unit of v1, per microsecond.
 const NS_PER_US: u64 = 1_000;
 
@@ -28,6 +33,11 @@ const NS_PER_US: u64 = 1_000;
 pub struct CpuLimits {
     /// Relative weight under CPU contention: 2 to 262,144, default 1024.
     pub shares: Option<u64>,
+    /// The thousandths of the node's CPUs that the cgroup has reserved, from which its weight follows unless it has `shares`.
+    ///
+    /// The weight rises linearly from the default, so a reservation never lowers it, to a hundred times that for the whole node, which
+    /// is the maximum of v2. Beside 20 busy cgroups with the default weight, a fully reserved node still gives each 83 % of its own.
+    pub reserved_permille: Option<u64>,
     /// CPU time per period, in microseconds.
     pub quota_us: Option<Limit>,
     /// Length of the period in microseconds, default 100,000.
@@ -59,6 +69,20 @@ impl CpuLimits {
             ..Self::default()
         }
     }
+}
+
+/// Returns the CPUs that this process may use.
+#[must_use]
+pub fn node_cpu() -> MilliCpu {
+    // Finding that out reads several files.
+    static CORES: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, NonZero::get));
+    MilliCpu::cores(*CORES as u64)
+}
+
+/// Returns the weight for [`CpuLimits::reserved_permille`], given the default weight.
+fn reserved_weight(limits: &CpuLimits, default: u64) -> Option<u64> {
+    let added = default * (WEIGHT_MAX / WEIGHT_DEFAULT - 1);
+    Some(default + added * limits.reserved_permille?.min(1000) / 1000)
 }
 
 /// Converts v1 shares to a v2 weight with a curve through both minima, defaults (1024 maps to 100) and maxima, as runc
@@ -145,7 +169,11 @@ fn with_burst(
 
 fn apply_v2(group: &Path, limits: &CpuLimits) -> Result<(), CgroupError> {
     reject_realtime(limits)?;
-    set_weight(group, limits, "cpu.weight", limits.shares.map(shares_to_weight))?;
+    let weight = limits
+        .shares
+        .map(shares_to_weight)
+        .or(reserved_weight(limits, WEIGHT_DEFAULT));
+    set_weight(group, limits, "cpu.weight", weight)?;
     with_burst(&group.join("cpu.max.burst"), limits.burst_us, || {
         if limits.quota_us.is_none() && limits.period_us.is_none() {
             return Ok(());
@@ -180,7 +208,12 @@ fn reject_realtime(limits: &CpuLimits) -> Result<(), CgroupError> {
 }
 
 fn apply_v1(group: &Path, limits: &CpuLimits) -> Result<(), CgroupError> {
-    set_weight(group, limits, "cpu.shares", limits.shares)?;
+    set_weight(
+        group,
+        limits,
+        "cpu.shares",
+        limits.shares.or(reserved_weight(limits, SHARES_DEFAULT)),
+    )?;
     with_burst(&group.join("cpu.cfs_burst_us"), limits.burst_us, || {
         set_quota_v1(group, limits)
     })?;

@@ -187,6 +187,18 @@ impl Group {
         unified::apply(&mount.join(&self.path), &limits.unified)
     }
 
+    /// Makes the memory reservations of its children effective. In v2, no child is protected from reclaim by more than its parent is. A
+    /// parent with more than their sum would share the rest among all children, including those without a reservation.
+    ///
+    /// # Errors
+    /// Fails if the cgroup does not exist.
+    pub fn protect_reservations(&self) -> Result<(), CgroupError> {
+        match self.dir(Controller::Memory)? {
+            CgroupPath::V2(group) => memory::protect_children(&group),
+            CgroupPath::V1(_) => Ok(()),
+        }
+    }
+
     /// Returns the files, one per hierarchy, that a single-threaded process writes `0` to in order to join.
     ///
     /// The v1 files move only the calling thread. This avoids waiting for all concurrently forking or exiting

@@ -34,7 +34,7 @@ mod resources;
 mod stats;
 mod unified;
 
-pub use cpu::{CpuLimits, CpuStats};
+pub use cpu::{CpuLimits, CpuStats, node_cpu};
 pub use cpuset::CpusetLimits;
 pub use devices::{Access, DeviceKind, DevicePolicy, DeviceRule, WildcardConflict};
 pub use error::CgroupError;

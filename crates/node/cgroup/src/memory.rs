@@ -105,6 +105,18 @@ pub(crate) fn apply(cgroup: &CgroupPath, limits: &MemoryLimits) -> Result<(), Cg
     }
 }
 
+/// Sets the protection of a v2 cgroup to the sum of its children's.
+pub(crate) fn protect_children(group: &Path) -> Result<(), CgroupError> {
+    let mut total: u64 = 0;
+    for child in std::fs::read_dir(group).into_iter().flatten().flatten() {
+        if child.file_type().is_ok_and(|kind| kind.is_dir()) {
+            // The child may be removed meanwhile.
+            total = total.saturating_add(read_number(&child.path().join("memory.low")).unwrap_or(0));
+        }
+    }
+    write(&group.join("memory.low"), &total.to_string())
+}
+
 fn check_usage(cgroup: &CgroupPath, limits: &MemoryLimits) -> Result<(), CgroupError> {
     let file = match cgroup {
         CgroupPath::V2(_) => "memory.current",

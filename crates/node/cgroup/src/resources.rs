@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use gantry_model::ByteSize;
 use gantry_model::spec::{Resources, SwapLimit};
+use gantry_model::{ByteSize, MilliCpu};
 
-use crate::cpu::CpuLimits;
+use crate::cpu::{CpuLimits, node_cpu};
 use crate::{CgroupError, CpusetLimits, Device, IoLimits, Layout, Limit, Limits, MemoryLimits, Swap};
 
 impl Limits {
@@ -61,8 +61,13 @@ fn cpu(resources: &Resources) -> CpuLimits {
             ..CpuLimits::default()
         },
     };
+    let reserved = Some(resources.cpu_reservation).filter(|reserved| *reserved != MilliCpu::ZERO);
     CpuLimits {
-        shares: resources.cpu_shares,
+        // A request of Kubernetes comes with the shares of its size. On the scale of the shares it would lose against other reservations.
+        shares: resources
+            .cpu_shares
+            .filter(|shares| Some(*shares) != reserved.map(MilliCpu::to_shares)),
+        reserved_permille: reserved.map(|reserved| reserved.0.saturating_mul(1000).div_ceil(node_cpu().0)),
         realtime_runtime_us: resources.cpu_rt_runtime_us,
         realtime_period_us: resources.cpu_rt_period_us,
         ..quota

@@ -19,6 +19,9 @@ use gantry_model::{ByteSize, MilliCpu, Name};
 /// The largest weight of cgroup v1, which is also converted to the largest of v2.
 const CPU_SHARES_MAX: u64 = 262_144;
 
+/// A quarter of the weight of a container without a reservation. Less would keep a busy node from unpacking the images of new replicas.
+const YIELDING_CPU_SHARES: u64 = 256;
+
 /// What the work of one namespace may use on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WorkLimits {
@@ -37,6 +40,14 @@ pub(crate) enum Priority {
 }
 
 impl Priority {
+    /// Returns the weight of all such work together, against that of the replicas.
+    const fn cpu_shares(self) -> u64 {
+        match self {
+            Self::Normal => YIELDING_CPU_SHARES,
+            Self::Unthrottled => CPU_SHARES_MAX,
+        }
+    }
+
     const fn directory(self) -> &'static str {
         match self {
             Self::Normal => "work",
@@ -159,17 +170,15 @@ fn create_groups(
         memory_limit: Some(cgroups.limits.memory),
         ..Resources::default()
     };
-    match priority {
-        // The node's own work includes `commit`, which pauses its container.
-        Priority::Normal => resources.cpu_limit = namespace.and(cgroups.limits.cpu),
-        Priority::Unthrottled => {
-            let weight = Resources {
-                cpu_shares: Some(CPU_SHARES_MAX),
-                ..Resources::default()
-            };
-            cgroups.create(priority.directory(), &weight)?;
-        }
+    // The node's own work includes `commit`, which pauses its container.
+    if priority == Priority::Normal {
+        resources.cpu_limit = namespace.and(cgroups.limits.cpu);
     }
+    let weight = Resources {
+        cpu_shares: Some(priority.cpu_shares()),
+        ..Resources::default()
+    };
+    cgroups.create(priority.directory(), &weight)?;
     cgroups.create(path, &resources)?;
     // Layers and volumes can have device nodes, which a helper must create but never open.
     let create_only = [DeviceKind::Block, DeviceKind::Character].map(|kind| DeviceRule {

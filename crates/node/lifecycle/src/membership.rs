@@ -292,6 +292,7 @@ impl Membership {
                 step,
                 error: self.handover_error.as_str().into(),
             }),
+            was_primary: false,
             interrupted_at: None,
         }
     }

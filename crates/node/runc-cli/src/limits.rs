@@ -94,6 +94,7 @@ fn cpu_limits(cpu: &Cpu) -> Result<CpuLimits, OciError> {
     };
     Ok(CpuLimits {
         shares: non_zero(cpu.shares),
+        reserved_permille: None,
         quota_us: non_zero(cpu.quota).map(Limit::from_signed),
         period_us: non_zero(cpu.period),
         burst_us: cpu.burst,

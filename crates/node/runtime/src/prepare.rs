@@ -329,6 +329,9 @@ fn write_record(bundle: &Path, name: &str, record: &impl Serialize) -> Result<()
         .map_err(LaunchError::io("write", &path))
 }
 
+/// The weight of all shims together, as a share of the node. A container whose output is not read blocks, whatever it has reserved.
+const SHIMS_CPU_PERMILLE: u64 = 100;
+
 /// Returns the files for joining the shared shim cgroup, creating the cgroup if missing.
 ///
 /// Creation takes several steps on cgroup v1, so an existing directory may belong to a concurrent or interrupted
@@ -338,7 +341,9 @@ pub(crate) fn shim_group(layout: &Layout, cgroup_parent: &str) -> Result<Vec<Pat
     let mut created = CREATED.lock().unwrap_or_else(PoisonError::into_inner);
     let group = Group::at(layout, cgroup_parent, SHIMS);
     if !created.contains(cgroup_parent) || !group.exists() {
-        Group::create(layout, cgroup_parent, SHIMS, &Limits::default())?;
+        let mut limits = Limits::default();
+        limits.cpu.reserved_permille = Some(SHIMS_CPU_PERMILLE);
+        Group::create(layout, cgroup_parent, SHIMS, &limits)?;
         created.insert(cgroup_parent.to_string());
     }
     Ok(group.join_files())

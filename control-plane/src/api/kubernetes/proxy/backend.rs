@@ -20,11 +20,11 @@ use serde_json::Value;
 use tokio_rustls::TlsConnector;
 use tower::ServiceExt;
 
+use crate::agents::client::node_of;
 use crate::agents::replica_connection::{self, Connection};
 use crate::api::kubernetes::request::Request;
 use crate::api::kubernetes::response::{cluster_error, retryable};
 use crate::context::Context;
-use crate::operations::exec::node_of;
 
 /// Endpoints of a Service that are tried for one request.
 const ATTEMPTS_MAX: usize = 3;

@@ -27,7 +27,8 @@ use tonic::transport::Channel;
 pub use self::upgrade::{Sessions, listed};
 use super::request::Request;
 use super::response::cluster_error;
-use crate::operations::exec::{enter, node_of};
+use crate::agents::client::node_of;
+use crate::operations::exec::enter;
 
 /// Completes when the caller loses access or the server stops.
 pub type Denied = BoxFuture<'static, ApiError>;

@@ -90,6 +90,7 @@ message! { spec::CronSpec => api::CronSpec {
 } }
 
 message! { spec::Autoscale => api::Autoscale }
+message! { spec::MetricTarget => api::MetricTarget }
 
 enumeration! { spec::ScalingAlgorithm => api::ScalingAlgorithm { Demand, Kubernetes } default Demand }
 

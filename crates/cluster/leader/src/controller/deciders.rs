@@ -226,6 +226,12 @@ impl Deciders {
             MetricSample::Load(node, report) => self.usage.record(state, node, report, at),
             MetricSample::Use(replica, sample) => self.list.autoscaler.record_usage(state, replica, &sample, at),
             MetricSample::Demand { frontend, node, sample } => self.record_demand(state, (node, frontend), sample, at),
+            MetricSample::Metric { service, value } => {
+                self.list.sleeper.record_metric(service, value, at);
+                if let Some(service) = state.service(service) {
+                    self.list.autoscaler.record_metric(service, value, at);
+                }
+            }
             MetricSample::Trial { service, node, report } => self.list.trials.record(state, service, node, &report, at),
         }
     }

@@ -1,14 +1,17 @@
 //! What the reconciler learns from the leader's memory: acknowledgements, watchers and leases.
 
 use std::cell::OnceCell;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gantry_env::ClockHistory;
-use gantry_model::object::{NodeStatus, Replica};
-use gantry_model::{DurationMs, NodeId, Timestamp};
-use gantry_reconcile::{Acks, WatchStatus};
+use gantry_model::demand::Clients;
+use gantry_model::object::{NodeStatus, Replica, Service};
+use gantry_model::{DurationMs, NodeId, ReplicaId, Timestamp};
+use gantry_reconcile::{Acks, NoAcks, WatchStatus};
 use gantry_state::{Key, State};
 
+use crate::ClientCounts;
 use crate::watchers::Watchers;
 
 /// The leader's unreplicated knowledge of nodes.
@@ -33,6 +36,8 @@ pub struct ClockTrust {
 #[derive(Default)]
 pub struct AckTracker {
     pub watchers: Arc<Watchers>,
+    /// `None` if nothing counts clients, so that a scale-in must not wait for that.
+    pub clients: Option<Arc<ClientCounts>>,
     pub clock: ClockTrust,
     /// Acknowledgements may have advanced since the last check.
     has_progress: bool,
@@ -70,6 +75,7 @@ impl AckTracker {
             state,
             least: OnceCell::new(),
             watchers: Arc::clone(&self.watchers),
+            clients: self.clients.clone(),
             volatile,
             monotonic,
             clock: self.clock.clone(),
@@ -83,6 +89,7 @@ pub struct LiveAcks<'a> {
     /// The cache of [`Self::least_applied`].
     least: OnceCell<u64>,
     watchers: Arc<Watchers>,
+    clients: Option<Arc<ClientCounts>>,
     volatile: VolatileState<'a>,
     monotonic: DurationMs,
     clock: ClockTrust,
@@ -105,6 +112,13 @@ impl Acks for LiveAcks<'_> {
 
     fn watch_status(&self, replica: &Replica) -> WatchStatus {
         self.watchers.status(self.state, replica)
+    }
+
+    fn clients(&self, service: &Service) -> Option<&BTreeMap<ReplicaId, Clients>> {
+        match &self.clients {
+            Some(counts) => counts.of(service),
+            None => NoAcks.clients(service),
+        }
     }
 
     fn since_lease_expiry(&self, node: NodeId) -> Option<DurationMs> {

@@ -11,7 +11,7 @@ use gantry_model::limits::{
 use gantry_model::member::MemberRole;
 use gantry_model::object::Replica;
 use gantry_model::phase::{Desired, Observed};
-use gantry_model::{NodeId, ReplicaId, Timestamp};
+use gantry_model::{NodeId, ReplicaId};
 use gantry_reconcile::must_listen;
 use gantry_state::{Key, NewEvent, Op, State};
 
@@ -86,7 +86,12 @@ pub fn report(state: &State, node: NodeId, id: ReplicaId, mut report: Report) ->
 fn limit_member_status(state: &State, replica: &Replica, observed: &mut Observed) {
     let revision = state.revision_without_changes(replica);
     let mut is_expected = revision.is_some_and(|revision| revision.spec.template.replication.is_some());
-    let interrupted_at = interruption(replica, observed);
+    let stored = replica.observed.member();
+    let was_primary = stored.is_some_and(|status| status.was_primary || status.role == Some(MemberRole::Primary));
+    // After a reboot, an agent can report the old run once more, without its claim, before it finds the container gone.
+    let is_other_run = observed.pid != replica.observed.pid || observed.started_at != replica.observed.started_at;
+    let earlier = stored.and_then(|status| status.interrupted_at);
+    let interrupted_at = earlier.or((was_primary && is_other_run).then_some(observed.at));
     for container in observed.containers.iter_mut() {
         container.member.take_if(|_| !std::mem::take(&mut is_expected));
         let Some(status) = container.member.as_mut() else {
@@ -94,23 +99,14 @@ fn limit_member_status(state: &State, replica: &Replica, observed: &mut Observed
         };
         // A new agent does not know the last epoch, which must go on outranking older claims.
         if status.role.is_none() && status.epoch == 0 {
-            status.epoch = replica.observed.member().map_or(0, |stored| stored.epoch);
+            status.epoch = stored.map_or(0, |stored| stored.epoch);
         }
+        status.was_primary = was_primary && status.role.is_none();
         status.interrupted_at = interrupted_at.filter(|_| status.role.is_none());
         for text in status.texts_mut() {
             *text = truncate(text, CONTAINER_MESSAGE_BYTES_MAX).into();
         }
     }
-}
-
-/// Returns when the run in which the replica was the primary was found to have ended, by this report or an earlier one.
-fn interruption(replica: &Replica, reported: &Observed) -> Option<Timestamp> {
-    let stored = &replica.observed;
-    let is_other_run = reported.pid != stored.pid || reported.started_at != stored.started_at;
-    if is_other_run && replica.claimed_role() == Some(MemberRole::Primary) {
-        return Some(reported.at);
-    }
-    stored.member()?.interrupted_at
 }
 
 /// Returns the event for a report in which a member begins to claim the role of primary.
@@ -161,8 +157,8 @@ pub fn rerun_warning(state: &State, node: NodeId, id: ReplicaId, reported: &Obse
 #[cfg(test)]
 mod tests {
     use super::*;
-    use gantry_model::ServiceId;
     use gantry_model::phase::Phase;
+    use gantry_model::{ServiceId, Timestamp};
     use gantry_state::{Object, Transaction};
 
     const HERE: NodeId = NodeId(1);

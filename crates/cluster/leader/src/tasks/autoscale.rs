@@ -42,6 +42,13 @@ pub enum MetricSample {
         /// What it has measured.
         sample: DemandSample,
     },
+    /// A reading of the number by which a service scales.
+    Metric {
+        /// The service.
+        service: ServiceId,
+        /// In thousandths, or `None` if it could not be read.
+        value: Option<u64>,
+    },
     /// What one node has seen of a trial.
     Trial {
         /// The service.
@@ -122,6 +129,13 @@ impl Autoscaler {
     ) {
         if let Some(scaler) = self.reported_scaler(service) {
             scaler.record_demand(&service.spec, source, sample, at);
+        }
+    }
+
+    /// Records a reading of the service's metric.
+    pub(crate) fn record_metric(&mut self, service: &Service, value: Option<u64>, at: DurationMs) {
+        if let Some(scaler) = self.reported_scaler(service) {
+            scaler.record_metric(value, at);
         }
     }
 

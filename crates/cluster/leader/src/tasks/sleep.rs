@@ -6,7 +6,7 @@
 //! Otherwise it becomes [`Suspension::Asleep`], and its replicas stop. The next request wakes it, together with its dependencies.
 //!
 //! **Invariant:** a replica stops for sleep only after every ready node has held new demand, and has reported none in progress.
-//! **Invariant:** a sleeping service costs no periodic work, unless it has a schedule.
+//! **Invariant:** a sleeping service costs no periodic work, unless it has a schedule or a metric.
 //! **Invariant:** nodes repeat their reports while anything waits, so a new leader needs no memory of the last one.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -148,6 +148,16 @@ impl Sleeper {
             activity.in_progress.insert(source, at);
         } else {
             activity.in_progress.remove(&source);
+        }
+    }
+
+    /// Records a reading of the service's metric. One that has failed keeps the service awake, but does not wake it.
+    pub(crate) fn record_metric(&mut self, service: ServiceId, value: Option<u64>, at: DurationMs) {
+        if value.is_some_and(|value| value > 0) && self.asleep.contains(&service) {
+            self.candidates.insert(service, Some("its metric is above zero"));
+        }
+        if let Some(activity) = self.watched.get_mut(&service).filter(|_| value != Some(0)) {
+            activity.used_at = Some(at);
         }
     }
 

@@ -95,6 +95,8 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
     paced.update.batches_mut().set_parallelism(1);
     paced.update.batches_mut().skips_trial = true;
     paced.placement.disruption_group = record(json!("quorum"));
+    let metric = json!({ "service": "queue", "action": { "exec": ["length"] }, "per_replica": 5 });
+    paced.autoscale = record(json!({ "min": 0, "max": 3, "metric": metric }));
     paced.template.replication =
         record(json!({ "can_stop": ["check"], "switchover": ["switch"], "member_lost": ["tell"] }));
     paced.update.batches_mut().trial = record(json!({ "max_error_permille": 20, "max_latency": 300, "test": "smoke" }));
@@ -633,7 +635,7 @@ fn operations() -> Vec<Op> {
             ready: true,
             at: AT,
             containers: record(json!([{ "name": "main", "state": "running", "member": {
-                "role": "primary", "epoch": 2, "role_error": "timed out", "is_leaving": true, "interrupted_at": AT,
+                "role": "primary", "epoch": 2, "role_error": "timed out", "is_leaving": true, "was_primary": true, "interrupted_at": AT,
                 "handover": { "requested_at": AT, "step": "switching", "error": "no candidate" },
             } }])),
             ..Observed::default()

@@ -160,6 +160,7 @@ fn message(state: &State, service: &Service, replicas: &[&Replica], wanted: u32,
     let obstacle = obstacle
         .filter(|_| updated < wanted)
         .or_else(|| roles::describe_turn(state, service))
+        .or_else(|| crate::slots::clients::describe_wait(state, service))
         .or_else(|| roles::missing_primary(state, service).filter(|_| ready > 0));
     match (fetching.or(obstacle).or(first_warning).or(trial), failed) {
         (Some(first_problem), _) => format!("{count}; {first_problem}"),

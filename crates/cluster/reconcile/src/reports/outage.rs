@@ -114,7 +114,7 @@ fn is_expected(state: &State, service: &Service, status: &ServiceStatus, now: Ti
 /// Returns whether a member is new, and nothing that it has reported shows that there has been a primary.
 fn awaits_first_election(replica: &Replica, now: Timestamp) -> bool {
     let status = replica.observed.member();
-    let has_known_primary = status.is_some_and(|status| status.epoch > 0 || status.interrupted_at.is_some());
+    let has_known_primary = status.is_some_and(|status| status.epoch > 0 || status.was_primary);
     now.since(replica.created_at) < ELECTION_GRACE && !has_known_primary
 }
 

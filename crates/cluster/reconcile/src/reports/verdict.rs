@@ -161,7 +161,9 @@ fn pending_reason(state: &State, service: &Service, tally: &Tally<'_>) -> String
             .or_else(|| closed_node::describe_rollout(state, service))
             .or_else(|| roles::describe_turn(state, service))
             .unwrap_or_default(),
-        reason => reason.unwrap_or_default(),
+        reason => reason
+            .or_else(|| crate::slots::clients::describe_wait(state, service))
+            .unwrap_or_default(),
     }
 }
 

@@ -5,6 +5,8 @@
 //! is saturated and shows only 4 of the 14, so its usage is multiplied by 14/4. The five then work off a backlog: they complete more
 //! than arrives, and their usage is ignored until that is over. When the load falls, the count follows after `scale_down_after`.
 //!
+//! A backlog counts only as far as new replicas can still help with it, so the scaler measures how long they take to start.
+//!
 //! Knative's autoscaler has a 6 s window for surges of 200 %, and a 60 s window otherwise. Here the threshold depends on the number of
 //! requests instead, so that a large surge needs no longer to be recognized than the statistics demand.
 //!
@@ -70,6 +72,12 @@ pub struct DemandScaler {
     raised_at: Option<DurationMs>,
     /// The count before that scale-out.
     raised_from: u32,
+    /// When the replicas were added of which none serves yet.
+    awaited_since: Option<DurationMs>,
+    /// How long the first replica of the last scale-out took to serve.
+    start_time: DurationMs,
+    /// The readings of the metric within the [`MEDIUM`] window, in thousandths. Empty after a failure.
+    readings: VecDeque<(DurationMs, u64)>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -169,6 +177,13 @@ impl DemandScaler {
         };
     }
 
+    /// Records a reading of the service's metric, in thousandths, or that it has failed.
+    pub fn record_metric(&mut self, value: Option<u64>, now: DurationMs) {
+        self.readings
+            .retain(|(at, _)| value.is_some() && now.saturating_sub(*at) <= MEDIUM);
+        self.readings.extend(value.map(|value| (now, value)));
+    }
+
     /// Returns a new replica count for the service, if it should change.
     pub fn step(&mut self, state: &State, service: &Service, clocks: ScaleClocks) -> Option<Scaling> {
         let autoscale = service.spec.autoscale.as_deref()?;
@@ -195,6 +210,7 @@ impl DemandScaler {
         if scaling.replicas > current {
             self.raised_at = Some(now);
             self.raised_from = current;
+            self.awaited_since.get_or_insert(now);
             self.remember(now, scaling.replicas);
         }
         Some(scaling)
@@ -206,6 +222,13 @@ impl DemandScaler {
         let serving: BTreeSet<ReplicaId> = endpoints.map(|replica| replica.id).collect();
         if serving.len() != self.serving.len() && !self.recommendations.is_empty() {
             self.serving_since = now;
+        }
+        let has_grown = serving.len() > self.serving.len();
+        if let Some(since) = self
+            .awaited_since
+            .take_if(|since| has_grown || now.saturating_sub(*since) > START_MAX)
+        {
+            self.start_time = now.saturating_sub(since).min(START_MAX);
         }
         self.serving = serving;
         self.traffic.retain(|_, series| series.age(now) <= WINDOW_MAX);
@@ -293,6 +316,12 @@ impl DemandScaler {
         }
         estimates.extend(autoscale.concurrency.map(|each| self.by_concurrency(each, moment)));
         estimates.extend(autoscale.requests_per_second.map(|each| self.by_rate(each, moment)));
+        estimates.extend(
+            autoscale
+                .metric
+                .as_ref()
+                .map(|target| self.by_metric(target.per_replica, moment)),
+        );
         estimates
     }
 
@@ -322,13 +351,53 @@ impl DemandScaler {
         }
     }
 
+    fn by_metric(&self, target: u32, moment: &Moment) -> Estimate {
+        let each = u64::from(target) * 1000;
+        let capacity = each.saturating_mul(moment.current);
+        let is_fresh = |(at, _): &&(DurationMs, u64)| moment.now.saturating_sub(*at) <= SILENCE_MAX;
+        let latest = self.readings.back().filter(is_fresh).map(|(_, value)| *value);
+        let after_start = latest.map(|value| value.saturating_sub(self.decline_during_start()));
+        Estimate {
+            metric: "its metric",
+            target: format!("{target} per replica"),
+            each,
+            rise: after_start.filter(|load| exceeds(*load, capacity)),
+            steady: latest.unwrap_or(capacity),
+        }
+    }
+
+    /// Returns by how much the metric will have fallen when a new replica serves, if it goes on falling as it has.
+    fn decline_during_start(&self) -> u64 {
+        let (Some((since, before)), Some((until, after))) = (self.readings.front(), self.readings.back()) else {
+            return 0;
+        };
+        let period = until.saturating_sub(*since).max(INSTANT);
+        before.saturating_sub(*after).saturating_mul(self.start_time.0) / period.0
+    }
+
+    /// Returns the concurrency that the arrivals need, plus what works off the queue within the time of a start. Replicas for more than
+    /// that would find it empty.
+    fn lasting_concurrency(&self, now: DurationMs, window: DurationMs) -> u64 {
+        let traffic = self.traffic(now, window);
+        let level = traffic.busy.saturating_add(traffic.waiting);
+        let recent = self.traffic(now, MEDIUM);
+        // Without completions, the requests are streams. A queue that stays is one of clients that wait for each response.
+        let is_queue_lasting = now.saturating_sub(self.serving_since) >= MEDIUM + self.start_time;
+        if traffic.waiting == 0 || recent.completed == 0 || is_queue_lasting {
+            return level;
+        }
+        // Little's law.
+        let service_ms = recent.busy.saturating_mul(1000) / recent.completed;
+        let drain_ms = self.start_time.0.max(service_ms).max(1);
+        let for_arrivals = traffic.arrived.saturating_mul(service_ms) / 1000;
+        let for_queue = traffic.waiting.saturating_mul(service_ms) / drain_ms;
+        level.min(for_arrivals.saturating_add(for_queue))
+    }
+
     fn by_concurrency(&self, target: u32, moment: &Moment) -> Estimate {
         let each = u64::from(target) * 1000;
         let capacity = each.saturating_mul(moment.current);
-        let level = |window| {
-            let traffic = self.traffic(moment.now, window);
-            traffic.busy.saturating_add(traffic.waiting)
-        };
+        let level = |window| self.lasting_concurrency(moment.now, window);
         let rise = match moment.backlog {
             // The level grows for as long as the overload lasts, so it is only an upper bound.
             Backlog::Growing(percent) if self.has_same_replicas(moment.now) => {

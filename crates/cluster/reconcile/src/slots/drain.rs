@@ -7,7 +7,7 @@ use gantry_state::Op;
 
 use crate::builder::PlanBuilder;
 use crate::plan::{DesiredSlots, WatchStatus};
-use crate::slots::reap;
+use crate::slots::{clients, reap};
 
 /// How long a stop waits for a watcher that does not read, or whose server is unreachable. client-go retries a failed watch after about
 /// 1, 2 and 5 s.
@@ -37,7 +37,7 @@ pub(crate) fn complete(builder: &mut PlanBuilder<'_>, replica: &Replica) -> bool
     if replica.observed.phase.is_terminal() {
         return true;
     }
-    if !builder.view.acks.drained(replica) {
+    if !builder.view.acks.drained(replica) || clients::awaits_long_connections(builder, replica) {
         return false;
     }
     let now = builder.view.now;

@@ -5,6 +5,7 @@
 
 pub(crate) mod addresses;
 pub(crate) mod backoff;
+pub(crate) mod clients;
 pub(crate) mod closed_node;
 pub(crate) mod drain;
 pub(crate) mod eviction;

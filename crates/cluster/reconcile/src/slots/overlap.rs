@@ -82,7 +82,7 @@ pub fn must_listen(spec: &ServiceSpec) -> bool {
 }
 
 /// Whether a replica has nothing that a second one would compete for: writable storage, devices, the node's network, an identity.
-fn is_stateless(spec: &ServiceSpec) -> bool {
+pub(crate) fn is_stateless(spec: &ServiceSpec) -> bool {
     let mut mounts = spec.containers().flat_map(|container| &container.mounts);
     let writes = mounts.any(|mount| !mount.read_only && !matches!(mount.kind, MountKind::Tmpfs { .. }));
     let has_devices = spec

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 
 use gantry_model::demand::{DemandSample, UsageSample};
 use gantry_model::object::NodeStatus;
-use gantry_model::spec::{Autoscale, ScaleTarget, Usage};
-use gantry_model::{DurationMs, MilliCpu, ServiceId, Timestamp};
+use gantry_model::spec::{Autoscale, MetricTarget, ProbeAction, ScaleTarget, Usage};
+use gantry_model::{DurationMs, MilliCpu, Name, ServiceId, Timestamp};
 use gantry_reconcile::{DemandScaler, SCALE_DOWN_AFTER, ScaleClocks};
 
 use crate::world::users::replicated;
@@ -23,6 +23,10 @@ struct Model {
     scaler: DemandScaler,
     /// If set, requests arrive independently instead of evenly.
     rng: Option<Rng>,
+    /// The time that a request takes.
+    request_ms: u64,
+    /// The requests that a replica handles at once.
+    threads: usize,
     /// The time that a new replica takes to serve.
     start_ms: u64,
     /// The time after which a client gives up.
@@ -32,7 +36,7 @@ struct Model {
     accrued: u64,
     /// The arrival times of the waiting requests.
     queue: VecDeque<u64>,
-    /// The remaining time of each serving replica's request, and its busy time since the last sample.
+    /// The remaining time of each serving thread's request, and its busy time since the last sample.
     workers: Vec<(u64, u64)>,
     next_worker: usize,
     sample: DemandSample,
@@ -60,6 +64,8 @@ impl Model {
             service,
             scaler: DemandScaler::default(),
             rng: None,
+            request_ms: REQUEST_MS,
+            threads: 1,
             start_ms: 200,
             patience_ms: 3000,
             now: 0,
@@ -92,7 +98,8 @@ impl Model {
             self.serve();
             if self.ready_at.take_if(|at| *at <= self.now).is_some() {
                 self.world.rounds(6);
-                self.workers.resize(self.world.endpoints(self.service).len(), (0, 0));
+                let replicas = self.world.endpoints(self.service).len();
+                self.workers.resize(replicas * self.threads, (0, 0));
             }
             if self.now.is_multiple_of(500) {
                 self.report();
@@ -117,7 +124,7 @@ impl Model {
         while self
             .queue
             .front()
-            .is_some_and(|at| self.now + REQUEST_MS > at + self.patience_ms)
+            .is_some_and(|at| self.now + self.request_ms > at + self.patience_ms)
         {
             self.queue.pop_front();
             self.failed += 1;
@@ -128,7 +135,7 @@ impl Model {
         for index in (first..first + count).map(|index| index % count) {
             let (left, busy) = &mut self.workers[index];
             if *left == 0 && self.queue.pop_front().is_some() {
-                *left = REQUEST_MS;
+                *left = self.request_ms;
                 self.next_worker = index + 1;
             }
             if *left > 0 {
@@ -366,4 +373,82 @@ fn no_replica_is_removed_while_requests_wait() {
         "{:?}",
         model.decisions
     );
+}
+
+/// The case is a server with four threads, requests of a second and a start of six seconds, on a day that is compressed into 300 s.
+#[test]
+fn a_slow_start_costs_little_more_than_the_ideal_on_a_day() {
+    const RATES: [u64; 30] = [
+        3, 2, 2, 1, 1, 1, 1, 2, 3, 5, 8, 11, 13, 15, 12, 10, 12, 16, 18, 15, 11, 8, 6, 6, 7, 7, 6, 5, 4, 3,
+    ];
+    let ideal_ms: u64 = RATES.iter().map(|rate| rate.div_ceil(3) * 10_000).sum();
+    let mut percents = Vec::new();
+    for seed in 1..=4 {
+        let mut model = Model::new(Autoscale {
+            concurrency: Some(3),
+            scale_down_after: Some(DurationMs::secs(15)),
+            ..Autoscale::default()
+        });
+        model.rng = Some(Rng::new(seed));
+        model.request_ms = 1000;
+        model.threads = 4;
+        model.workers.resize(4, (0, 0));
+        model.start_ms = 6000;
+        model.patience_ms = 30_000;
+        for rate in RATES {
+            model.run(10, rate);
+        }
+        assert_eq!(model.failed, 0);
+        assert!(model.peak() <= 9, "seed {seed}: {:?}", model.decisions);
+        percents.push(model.replica_ms * 100 / ideal_ms);
+    }
+    assert!(percents.iter().all(|percent| *percent <= 140), "{percents:?}");
+}
+
+fn by_queue() -> Model {
+    Model::new(Autoscale {
+        metric: Some(MetricTarget {
+            service: Name::new("queue").expect("a valid name"),
+            action: ProbeAction::Exec(vec!["length".to_string()]),
+            per_replica: 5,
+        }),
+        scale_down_after: Some(DurationMs::secs(10)),
+        ..Autoscale::default()
+    })
+}
+
+impl Model {
+    /// Passes a reading of the metric each second.
+    fn read(&mut self, lengths: impl IntoIterator<Item = Option<u64>>) {
+        for length in lengths {
+            self.scaler
+                .record_metric(length.map(|length| length * 1000), DurationMs(self.now));
+            self.run(1, 0);
+        }
+    }
+}
+
+#[test]
+fn a_metric_scales_in_one_step_and_a_source_that_fails_or_is_silent_removes_nothing() {
+    let mut model = by_queue();
+    model.read([Some(100)]);
+    assert_eq!(model.count(), 20);
+    model.read([None; 30]);
+    model.run(30, 0);
+    model.read([Some(0); 9]);
+    assert_eq!(model.decisions.len(), 1, "{:?}", model.decisions);
+    model.read([Some(0); 2]);
+    assert_eq!(model.count(), 1);
+}
+
+#[test]
+fn no_replica_is_added_for_a_queue_that_is_gone_before_it_starts() {
+    let mut model = by_queue();
+    model.start_ms = 20_000;
+    model.read([Some(10); 25]);
+    assert_eq!(model.count(), 2);
+    model.read([None]);
+    model.scaler.record_metric(Some(50_000), DurationMs(model.now - 1000));
+    model.read((0..=45).rev().step_by(5).map(Some));
+    assert_eq!(model.peak(), 2, "{:?}", model.decisions);
 }

@@ -3,6 +3,7 @@
 mod autoscale;
 mod budgets;
 mod changed_replicas;
+mod clients;
 mod conditions;
 mod cron;
 mod data;

@@ -52,16 +52,18 @@ pub(crate) struct SchedulingContext<'a> {
     counts: Counts,
 }
 
-/// Number of extra idle nodes to search for one that already has the image.
-const IMAGE_LOCALITY_LOOKAHEAD: usize = 32;
+/// Number of extra idle nodes to search for one that suits the demand better, or already has the image.
+const IDLE_LOOKAHEAD: usize = 32;
 
-/// Idle nodes that may be brought into use. Both lists are sorted.
+/// The order in which idle nodes are brought into use. The lists are sorted.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FreshNodes {
     /// Nodes that the batch requires.
     pub(crate) needed: Vec<NodeIx>,
     /// Nodes that may be used early, to avoid stranding resources on others.
     pub(crate) ahead: Vec<NodeIx>,
+    /// Nodes that are used last, because no other idle node fits one of the largest replicas.
+    pub(crate) kept: Vec<NodeIx>,
 }
 
 /// How to treat idle nodes that are not needed. A filling cluster has thousands, and usually none is chosen.
@@ -207,32 +209,52 @@ impl SchedulerCache {
 
     /// Selects the idle nodes that a group of `replicas` may bring into use.
     pub(crate) fn fresh_for(&mut self, ctx: &SchedulingContext<'_>, replicas: usize) -> FreshNodes {
-        let up_to = |nodes: u64| usize::try_from(nodes.saturating_sub(self.nodes.in_use())).unwrap_or(usize::MAX);
-        let Demand { needed, ahead, .. } = ctx.demand;
-        let all = up_to(needed.saturating_add(ahead));
-        let needed = up_to(needed);
-        if !ctx.scale.packs() || all == 0 {
+        if !ctx.scale.packs() {
             return FreshNodes::default();
         }
+        let mut fresh = FreshNodes {
+            kept: self.kept_for_largest(),
+            ..FreshNodes::default()
+        };
+        let shortfall = ctx.demand.shortfall(self.nodes.capacity());
+        let openings =
+            usize::try_from(ctx.demand.ahead_until.saturating_sub(self.nodes.in_use())).unwrap_or(usize::MAX);
+        if shortfall == (0, 0) && openings == 0 {
+            return fresh;
+        }
         let class = self.classes.of(ctx.class_key(), &self.nodes);
-        let ahead = replicas.min(all - needed);
-        // The number of needed nodes follows from CPU and memory, so it is no reason to open a node whose devices are in demand.
-        let idle = self
-            .nodes
-            .idle()
-            .take_while(|idle| idle.devices_free == 0 || !ctx.devices.has_demand());
-        let mut idle: Vec<IdleNode> = idle
-            .filter(|idle| class.is_eligible(idle.node))
-            .take(needed.saturating_add(ahead + IMAGE_LOCALITY_LOOKAHEAD))
-            .collect();
-        idle.sort_by_key(|idle| (idle.devices_free, idle.occupancy, !ctx.has_image(idle.node)));
-        let mut idle = idle.into_iter().map(|idle| idle.node);
-        let [needed, ahead] = [needed, ahead].map(|count| {
-            let mut nodes: Vec<NodeIx> = idle.by_ref().take(count).collect();
-            nodes.sort_unstable();
-            nodes
+        // The shortfall is one of CPU and memory, so it is no reason to open a node whose devices are in demand.
+        let eligible = || {
+            let idle = self.nodes.idle();
+            idle.take_while(|idle| idle.devices_free == 0 || !ctx.devices.has_demand())
+                .filter(|idle| class.is_eligible(idle.node) && !fresh.kept.contains(&idle.node))
+        };
+        let considered = self.nodes.count_to_cover(eligible(), shortfall) + replicas.min(openings);
+        let mut idle: Vec<IdleNode> = eligible().take(considered + IDLE_LOOKAHEAD).collect();
+        idle.sort_by_key(|idle| {
+            let economy = ctx.demand.economy(&self.nodes.hot()[idle.node as usize]);
+            (idle.devices_free, idle.occupancy, economy, !ctx.has_image(idle.node))
         });
-        FreshNodes { needed, ahead }
+        let needed = self.nodes.count_to_cover(idle.iter().copied(), shortfall);
+        let ahead = replicas.min(openings.saturating_sub(needed));
+        let mut idle = idle.into_iter().map(|idle| idle.node);
+        fresh.needed.extend(idle.by_ref().take(needed));
+        fresh.ahead.extend(idle.take(ahead));
+        fresh.needed.sort_unstable();
+        fresh.ahead.sort_unstable();
+        fresh
+    }
+
+    /// Returns the idle nodes that are the last to fit one of the largest replicas, whose successors and siblings will need them.
+    pub(crate) fn kept_for_largest(&self) -> Vec<NodeIx> {
+        let mut kept = Vec::new();
+        for size in self.replica_sizes.largest() {
+            let idle = self.nodes.idle().map(|idle| idle.node);
+            let mut fitting = idle.filter(|node| self.nodes.hot()[*node as usize].fits(size));
+            kept.extend(fitting.next().filter(|_| fitting.next().is_none()));
+        }
+        kept.sort_unstable();
+        kept
     }
 
     fn counts_of(&self, request: &Request) -> Counts {

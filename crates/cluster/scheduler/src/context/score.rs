@@ -6,7 +6,7 @@
 //! service, in steps of a tenth of its size; the least allocated or best-packed node, depending on the strategy, or the
 //! lowest [load](crate::load) if nothing is reserved; the fewest replicas overall; the lowest ID.
 //!
-//! The best-packed node is the one with the lowest [`PackingRank`], and then the lowest [cost](crate::packing).
+//! The best-packed node is the one with the lowest [`PackingRank`], then the best [`Economy`], and then the lowest [cost](crate::packing).
 
 use gantry_model::spec::Strategy;
 use gantry_model::{ByteSize, DurationMs, NodeId};
@@ -18,7 +18,7 @@ use crate::fragmentation::DeviceImpact;
 use crate::load::{Estimate, Shortage};
 use crate::node_usage::{HotFields, Occupancy};
 use crate::nodes::Nodes;
-use crate::packing::AHEAD_COST;
+use crate::packing::{AHEAD_COST, Economy};
 use crate::reservation::Reservation;
 use crate::topology::DomainIx;
 use crate::vacancy::Vacancy;
@@ -93,6 +93,7 @@ pub(crate) struct NodeKey {
     /// Keeps replicas that reserve only CPU from being packed beyond their memory limits.
     exceeds_limits: bool,
     rank: PackingRank,
+    economy: Economy,
     cost: u32,
     pub(crate) replicas: u32,
     id: NodeId,
@@ -214,10 +215,23 @@ impl SchedulingContext<'_> {
             level: self.scale.level(count),
             exceeds_limits: self.scale.weighted && hot.load.exceeds_limits(estimate, ByteSize(hot.memory_free)),
             rank,
+            economy: self.economy(node, hot),
             cost,
             replicas: hot.replicas.saturating_add(pull_penalty),
             id: NodeId(hot.id),
             node,
+        }
+    }
+
+    /// Free devices have their own order, which leaves the largest nodes to the largest replicas.
+    #[inline]
+    fn economy(&self, node: NodeIx, hot: &HotFields) -> Economy {
+        if !self.scale.packs() || hot.devices_free > 0 {
+            Economy::default()
+        } else if hot.occupancy != Occupancy::InUse && self.fresh.kept.contains(&node) {
+            Economy::LAST
+        } else {
+            self.demand.economy(hot)
         }
     }
 

@@ -1,10 +1,10 @@
-//! Finds the moves that empty as many nodes as possible. A node that runs only global replicas counts as empty.
+//! Finds the moves that lower the [cost](crate::cost) of the nodes in use. A node that runs only global replicas counts as empty.
 //!
-//! Nodes are examined from the smallest and least used, those of machine pools first. The replicas of each go to the other nodes in use by
-//! best fit decreasing, all of them or none.
+//! Nodes are examined from the most expensive for their size, then the smallest and least used, those of machine pools first. The replicas
+//! of each go to the other nodes in use by best fit decreasing, all of them or none. If that empties no node, the plan looks for an empty
+//! node that can [replace](super::replace) some.
 //!
-//! **Invariant:** consolidation terminates: every move is part of emptying a node, and none goes to an empty one, except from
-//! inside a machine pool to outside.
+//! **Invariant:** consolidation terminates: a plan leaves fewer nodes in use, or as many at a lower cost, or fewer in machine pools.
 //! **Invariant:** a plan moves a replica at most once. If its target is emptied too, it goes directly to the final node.
 
 use std::cmp::Reverse;
@@ -134,10 +134,7 @@ impl SchedulerCache {
         let mut left = trial.nodes_in_use();
         left.retain(|node| !options.examined.contains(&trial.id_of(*node)));
         while trial.work < options.work_max
-            && let Some(node) = left
-                .iter()
-                .copied()
-                .min_by_key(|node| (!trial.is_in_pool(*node), trial.weight(*node)))
+            && let Some(node) = left.iter().copied().min_by_key(|node| trial.order_of_emptying(*node))
         {
             trial.work += left.len();
             left.retain(|other| *other != node);
@@ -159,6 +156,11 @@ impl SchedulerCache {
                     trial.revert(checkpoint);
                     plan.staying.insert(trial.id_of(node), reason);
                 }
+            }
+        }
+        if plan.emptied.is_empty() && left.is_empty() {
+            for planned in trial.replace_nodes(options, &mut plan) {
+                moves.insert(planned.request.replica, planned);
             }
         }
         plan.staying.extend(
@@ -194,6 +196,7 @@ impl SchedulerCache {
             return false;
         };
         let mut trial = Trial::new(self, residents, now);
+        trial.replacement = planned.opens_target.then_some(to);
         let occupants = trial.occupants(from);
         // The plan's own moves make services unstable.
         let may_empty = trial.is_available(from)
@@ -211,7 +214,7 @@ impl SchedulerCache {
 }
 
 impl Trial<'_> {
-    fn nodes_in_use(&self) -> Vec<NodeIx> {
+    pub(super) fn nodes_in_use(&self) -> Vec<NodeIx> {
         let recorded = self.cache.nodes.iter().filter(|(_, used)| used.node.is_some());
         recorded
             .map(|(node, _)| node)
@@ -219,7 +222,7 @@ impl Trial<'_> {
             .collect()
     }
 
-    fn is_available(&self, node: NodeIx) -> bool {
+    pub(super) fn is_available(&self, node: NodeIx) -> bool {
         self.cache
             .nodes
             .get(node)
@@ -233,6 +236,12 @@ impl Trial<'_> {
             hot.cpu_allocated.saturating_add(hot.cpu_free),
             hot.memory_allocated.saturating_add(hot.memory_free),
         ]
+    }
+
+    /// Returns a key by which the node that is most worth emptying is the lowest.
+    pub(super) fn order_of_emptying(&self, node: NodeIx) -> impl Ord + use<> {
+        let price = self.cache.nodes.hot()[node as usize].price;
+        (!self.is_in_pool(node), Reverse(price), self.weight(node))
     }
 
     /// Orders nodes by their approximate size, and then by their use. Keeping the large nodes empties the most.
@@ -263,7 +272,7 @@ impl Trial<'_> {
     }
 
     /// Moves all replicas off the node. After an error, the caller reverts those that have moved.
-    fn evacuate(&mut self, node: NodeIx, headroom: usize) -> Result<Vec<PlannedRelocation>, StayReason> {
+    pub(super) fn evacuate(&mut self, node: NodeIx, headroom: usize) -> Result<Vec<PlannedRelocation>, StayReason> {
         if !self.is_available(node) {
             return Err(StayReason::Unavailable);
         }
@@ -311,7 +320,7 @@ impl Trial<'_> {
     }
 
     /// Whether the nodes in use can take the replicas of `failures` of them. The largest and fullest nodes are tried first.
-    fn has_headroom(&mut self, failures: usize) -> bool {
+    pub(super) fn has_headroom(&mut self, failures: usize) -> bool {
         let mut nodes = self.nodes_in_use();
         nodes.retain(|node| self.is_available(*node));
         nodes.sort_by_cached_key(|node| Reverse(self.weight(*node)));

@@ -6,6 +6,7 @@
 
 mod consolidate;
 pub mod pace;
+mod replace;
 mod residents;
 mod room;
 mod trial;

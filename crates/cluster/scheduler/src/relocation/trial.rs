@@ -38,6 +38,8 @@ pub struct PlannedRelocation {
     pub from: NodeId,
     /// The node of its successor.
     pub to: NodeId,
+    /// Whether the plan brings that node into use, in place of others.
+    pub opens_target: bool,
 }
 
 impl SchedulerCache {
@@ -128,6 +130,8 @@ pub(super) struct Trial<'a> {
     pub(super) now: Timestamp,
     /// The work done so far, in scored nodes.
     pub(super) work: usize,
+    /// An empty node that counts as in use, because it is to replace others.
+    pub(super) replacement: Option<NodeIx>,
     source: &'a mut dyn Residents,
     listings: BTreeMap<NodeIx, Listing>,
     steps: Vec<Step>,
@@ -139,6 +143,7 @@ impl<'a> Trial<'a> {
             cache,
             now,
             work: 0,
+            replacement: None,
             source,
             listings: BTreeMap::new(),
             steps: Vec::new(),
@@ -265,6 +270,7 @@ impl<'a> Trial<'a> {
                 request: request.clone(),
                 from: self.id_of(occupant.held.node),
                 to: self.id_of(target),
+                opens_target: self.replacement == Some(target),
             };
             self.work += self.cache.nodes.len();
             if self.cache.assume_relocation(&planned, self.now) {
@@ -307,7 +313,10 @@ impl<'a> Trial<'a> {
             node != held.node
                 && !is_avoided(candidate.tier)
                 && !candidate.key.shortage.is_measured()
-                && (purpose == Purpose::Room || self.is_in_use(node) || (frees_machine && !self.is_in_pool(node)))
+                && (purpose == Purpose::Room
+                    || self.is_in_use(node)
+                    || self.replacement == Some(node)
+                    || (frees_machine && !self.is_in_pool(node)))
         });
         if purpose == Purpose::Consolidation
             && let Some(home) = self.cache.candidate_at(&ctx, held.node)

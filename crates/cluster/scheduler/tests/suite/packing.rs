@@ -263,3 +263,42 @@ fn explanation_names_the_rule() {
         assert!(summary.ends_with(expected), "{summary}");
     }
 }
+
+fn costing(mut node: Node, cost: &str) -> Node {
+    node.labels.insert("gantry.cost".to_string(), cost.to_string());
+    node
+}
+
+#[test]
+fn the_largest_node_is_opened_first_whatever_its_id() {
+    let service = reserving(1000, 1024);
+    let mut cluster = Cluster::new([sized(1, 2, 4), sized(2, 8, 16)]);
+    assert_eq!(cluster.deploy_many(4, &service), [0, 4]);
+    let mut cluster = Cluster::new([sized(1, 8, 16), sized(2, 2, 4)]);
+    assert_eq!(cluster.deploy_many(4, &service), [4, 0]);
+}
+
+#[test]
+fn the_lowest_cost_per_size_outweighs_the_size() {
+    for (cost_of_large, expected) in [("40", [0, 2]), ("100", [2, 0])] {
+        let nodes = [costing(sized(1, 2, 4), "10"), costing(sized(2, 8, 16), cost_of_large)];
+        assert_eq!(Cluster::new(nodes).deploy_many(2, &reserving(1000, 1024)), expected);
+    }
+}
+
+#[test]
+fn the_last_node_that_fits_the_largest_replica_is_opened_last() {
+    let mut cluster = Cluster::new([sized(1, 16, 32), sized(2, 16, 32), sized(3, 4, 8)]);
+    let largest = reserving(16_000, 1024);
+    assert_eq!(cluster.deploy(&largest), 1);
+    assert_eq!(cluster.deploy_many(2, &reserving(1000, 1024)), [0, 0, 2]);
+    assert_eq!(cluster.deploy(&largest), 2);
+}
+
+#[test]
+fn the_fullest_node_wins_while_more_are_in_use_than_needed() {
+    let mut cluster = Cluster::new([node(1), node(2)]);
+    cluster.deploy_on(1, &reserving(2000, 100));
+    cluster.deploy_on(2, &reserving(100, 1000));
+    assert_eq!(cluster.deploy(&reserving(1000, 10)), 1);
+}

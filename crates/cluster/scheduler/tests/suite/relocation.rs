@@ -207,6 +207,32 @@ fn consolidation_keeps_the_large_node() {
 }
 
 #[test]
+fn consolidation_replaces_nodes_by_an_empty_one_that_costs_no_more() {
+    for (cost, sizes, expected) in [
+        ("20", [3000, 3000], vec![NodeId(1), NodeId(2)]),
+        ("21", [3000, 3000], vec![]),
+        ("4", [3000, 0], vec![NodeId(1)]),
+        ("9", [3000, 0], vec![]),
+    ] {
+        let second = Vec::from_iter((sizes[1] > 0).then_some(sizes[1]));
+        let mut state = cluster(&[&sizes[..1], &second, &[]]);
+        for (number, cost) in [(1, "10"), (2, "10"), (3, cost)] {
+            let mut labeled = node(number);
+            labeled.labels.insert("gantry.cost".to_string(), cost.to_string());
+            labeled.facts.memory = ByteSize::mib(if number == 3 { 8192 } else { 4096 });
+            write(&mut state, vec![put(Object::from(labeled))]);
+        }
+        let plan = preview_consolidation(&state, 0, NOW);
+        assert_eq!(plan.emptied, expected, "at a cost of {cost}");
+        let mut cache = SchedulerCache::from_state(&state);
+        for planned in &plan.moves {
+            assert_eq!(planned.to, NodeId(3));
+            assert!(cache.confirm_consolidation(planned, &mut StoredResidents::new(&state), NOW));
+        }
+    }
+}
+
+#[test]
 fn consolidation_counts_measured_usage() {
     let mut state = cluster(&[&[0], &[0]]);
     assert_eq!(preview_consolidation(&state, 0, NOW).moves.len(), 1);

@@ -49,8 +49,9 @@ pub use ingress_nodes::{INGRESS_DRAIN_PERIOD, IngressNodes, IngressRole};
 pub use keys::{CaRotation, ClusterKeys, KeyPolicy, RootCertificate, UnlockKey};
 pub use machine::{LABEL_MACHINE_POOL, Machine, MachinePhase, MachineTemplate};
 pub use node::{
-    Availability, LABEL_CAPACITY, LABEL_INGRESS, LABEL_OVERCOMMIT, LABEL_RESERVED, LABEL_RESERVED_FOR, LABEL_TAINT,
-    LABEL_TRUSTED_FOR_IMAGES, LABEL_ZONE, Node, NodeFacts, NodeLabelError, NodeStatus, check_label, reserved_for,
+    Availability, LABEL_CAPACITY, LABEL_COST, LABEL_INGRESS, LABEL_OVERCOMMIT, LABEL_RESERVED, LABEL_RESERVED_FOR,
+    LABEL_TAINT, LABEL_TRUSTED_FOR_IMAGES, LABEL_ZONE, Node, NodeFacts, NodeLabelError, NodeStatus, check_label,
+    reserved_for,
 };
 pub use preparation::{ImageRequest, PREPARED_IMAGES_MAX, Preparation, PreparationState, PreparedImage};
 pub use provider_id::{InvalidProviderId, check_provider_id};

@@ -480,6 +480,8 @@ pub const LABEL_RESERVED: &str = "gantry.reserved.";
 pub const LABEL_RESERVED_FOR: &str = "gantry.reserved-for/";
 /// Labels with this prefix set an overcommit ratio such as `1.5`, which may also be below 1.
 pub const LABEL_OVERCOMMIT: &str = "gantry.overcommit.";
+/// The label that holds what a node costs while it is in use: a number such as `42.5`, in the same unit on all nodes.
+pub const LABEL_COST: &str = "gantry.cost";
 
 /// Maximum overcommit ratio.
 const OVERCOMMIT_MAX: MilliCpu = MilliCpu::cores(100);
@@ -514,6 +516,8 @@ pub fn check_label(key: &str, value: &str) -> Result<(), NodeLabelError> {
         value.parse::<MilliCpu>().is_ok_and(|ratio| ratio <= OVERCOMMIT_MAX)
     } else if key == LABEL_INGRESS || key == LABEL_TRUSTED_FOR_IMAGES {
         value.parse::<bool>().is_ok()
+    } else if key == LABEL_COST {
+        value.parse::<MilliCpu>().is_ok()
     } else {
         true
     };
@@ -530,6 +534,8 @@ pub fn check_label(key: &str, value: &str) -> Result<(), NodeLabelError> {
         "expected a ratio from 0 to 100, such as 1.5"
     } else if key == LABEL_INGRESS || key == LABEL_TRUSTED_FOR_IMAGES {
         "expected true or false"
+    } else if key == LABEL_COST {
+        "expected a number with at most three decimals, such as the price of a month"
     } else {
         "expected an amount, such as 0.5 cores, 2g or 3"
     };
@@ -592,6 +598,10 @@ mod tests {
             ("gantry.reserved-for/", "true", false),
             ("gantry.overcommit.cpu", "1.5", true),
             ("gantry.overcommit.cpu", "101", false),
+            ("gantry.cost", "42.5", true),
+            ("gantry.cost", "0", true),
+            ("gantry.cost", "-1", false),
+            ("gantry.cost", "cheap", false),
             ("gantry.capacity.example.com/dongle", "4", true),
             ("gantry.capacity.cpu", "4", false),
         ] {

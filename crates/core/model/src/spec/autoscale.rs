@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Amount, CronSchedule};
+use super::{Amount, CronSchedule, ProbeAction};
 use crate::{ByteSize, DurationMs, MilliCpu, Name};
 
 /// Bounds and targets of an autoscaled service.
@@ -34,6 +34,9 @@ pub struct Autoscale {
     /// Target average number of requests in progress per replica, or of open connections if no ingress rule leads to the service; at least 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub concurrency: Option<u32>,
+    /// A target for a number that a service reports, such as the length of a queue. Since cluster version 16.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metric: Option<MetricTarget>,
     /// How the count follows the targets.
     #[serde(default)]
     pub algorithm: ScalingAlgorithm,
@@ -46,6 +49,18 @@ pub struct Autoscale {
     /// For [`ScalingAlgorithm::Kubernetes`], replaces the default pace of scaling.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub behavior: Option<ScalingBehavior>,
+}
+
+/// Where a number is read, and how much of it one replica should have.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MetricTarget {
+    /// The service of the same namespace in which one ready replica is asked.
+    pub service: Name,
+    /// A command that prints the number, or an HTTP request whose response is the number.
+    pub action: ProbeAction,
+    /// The number divided by this is the replica count; at least 1.
+    pub per_replica: u32,
 }
 
 /// How an autoscaler derives the replica count from its targets.
@@ -138,7 +153,10 @@ impl Autoscale {
     /// Returns whether the count depends on metrics and not only on the schedule.
     #[must_use]
     pub const fn uses_metrics(&self) -> bool {
-        self.uses_replica_metrics() || self.requests_per_second.is_some() || self.concurrency.is_some()
+        self.uses_replica_metrics()
+            || self.requests_per_second.is_some()
+            || self.concurrency.is_some()
+            || self.metric.is_some()
     }
 
     /// Returns whether agents must measure the service's replicas.

@@ -51,8 +51,8 @@ mod volume_policy;
 
 pub use application::{Application, DataSpec, NetworkSpec, VolumeSpec};
 pub use autoscale::{
-    Autoscale, ScaleTarget, ScaleTargetError, ScalingAlgorithm, ScalingBehavior, ScalingPolicy, ScalingRules,
-    ScheduledBounds, Usage,
+    Autoscale, MetricTarget, ScaleTarget, ScaleTargetError, ScalingAlgorithm, ScalingBehavior, ScalingPolicy,
+    ScalingRules, ScheduledBounds, Usage,
 };
 pub use balance::Balance;
 pub use behavior::{Behavior, Semantics};

@@ -42,6 +42,18 @@ pub enum RestartCondition {
     Any,
 }
 
+impl RestartPolicy {
+    /// Returns the policy of a Compose service that sets none, and that nothing else marks as a server.
+    #[must_use]
+    pub fn of_compose() -> Self {
+        Self {
+            condition: RestartCondition::None,
+            restarts_interrupted: true,
+            ..Self::default()
+        }
+    }
+}
+
 impl Default for RestartPolicy {
     /// Restarts on any exit without limit, with Docker's backoff of 100 ms doubling to 1 min.
     fn default() -> Self {

@@ -272,10 +272,9 @@ impl ServiceSpec {
                 .map(|attachment| (attachment.network.clone(), attachment.ipv6, attachment.links.clone()))
                 .collect()
         };
-        self.template != other.template
+        self.has_other_containers(other)
             || self.source != other.source
             || self.behavior != other.behavior
-            || self.restart != other.restart
             // A container is bound to its node's lease when it starts.
             || self.is_exclusive() != other.is_exclusive()
             || self.is_leased() != other.is_leased()
@@ -291,6 +290,30 @@ impl ServiceSpec {
             || self.ports.iter().any(|port| port.changed_target_in(&other.ports).is_some())
     }
 
+    /// Compares the templates and the restart policies, apart from the two defaults that follow from how a Compose service scales: with
+    /// `deploy.replicas` or `autoscale`, it is restarted after any exit, and replaced if it is unhealthy. Running replicas keep theirs.
+    fn has_other_containers(&self, other: &Self) -> bool {
+        let is_default =
+            |spec: &Self| *spec.restart == RestartPolicy::default() || *spec.restart == RestartPolicy::of_compose();
+        let is_implied = is_default(self) && is_default(other) && (self.scales() != other.scales());
+        if self.restart != other.restart && !is_implied {
+            return true;
+        }
+        if self.template == other.template {
+            return false;
+        }
+        let mut template = other.template.clone();
+        for (container, own) in template.all_mut().zip(self.template.all()) {
+            container.keeps_unhealthy = own.keeps_unhealthy;
+        }
+        self.scales() == other.scales() || template != self.template
+    }
+
+    /// Returns the settings that decide the number of replicas.
+    fn scales(&self) -> (Mode, Option<&Autoscale>) {
+        (self.mode, self.autoscale.as_deref())
+    }
+
     /// Returns whether its replicas report roles.
     #[must_use]
     pub fn has_roles(&self) -> bool {
@@ -303,6 +326,12 @@ impl ServiceSpec {
     #[must_use]
     pub fn takes_turns(&self) -> bool {
         self.template.replication.is_some() || self.placement.disruption_group.is_some()
+    }
+
+    /// Returns the number by which the service scales, if there is one.
+    #[must_use]
+    pub fn metric_target(&self) -> Option<&super::MetricTarget> {
+        self.autoscale.as_ref()?.metric.as_ref()
     }
 
     /// Returns whether agents must measure the service's replicas.

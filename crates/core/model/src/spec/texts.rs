@@ -123,9 +123,10 @@ structs! {
     AcmeDns { Other: secret domain; }
     Affinity { Other: constraint weight; }
     Autoscale {
-        Other: min max cpu memory cpu_containers memory_containers requests_per_second concurrency algorithm
+        Other: min max cpu memory cpu_containers memory_containers requests_per_second concurrency metric algorithm
             scale_down_after schedule behavior;
     }
+    MetricTarget { Other: service action per_replica; }
     BackendRef { Other: namespace frontend port resolved; }
     BackendTransport { Other: connect_timeout send_timeout idle_timeout retry_statuses retry_timeout; }
     BackendTls { Other: server_name trust subject_alt_names client_certificate; }

@@ -9,7 +9,7 @@ use super::expansion::check_expansion;
 use super::field::{Field, collect};
 use super::follow::check_follow;
 use super::ingress::check_service_rules;
-use super::template::check_template;
+use super::template::{check_action, check_template};
 use super::volume_policy::check_volume_policies;
 use crate::limits::{
     CPU_MAX, CRON_HISTORY_MAX, IDENTIFIER_BYTES_MAX, ITEMS_MAX, PATH_BYTES_MAX, PORTS_PER_SERVICE_MAX, REPLICAS_MAX,
@@ -18,9 +18,9 @@ use crate::limits::{
 use crate::resource::LabelSelector;
 use crate::slot::Slot;
 use crate::spec::{
-    Amount, Autoscale, EndpointMode, GANG_REPLICAS_MAX, LabelAffinity, Mode, NetworkAttachment, PREFERENCES_MAX,
-    Placement, PortSpec, RestartCondition, RolloutEngine, RolloutLimits, RolloutStrategy, ScaleTarget,
-    ScalingAlgorithm, Semantics, ServiceAffinityRule, ServiceSpec, StartOrder, UpdateConfig, WEIGHT_MAX,
+    Amount, Autoscale, EndpointMode, GANG_REPLICAS_MAX, LabelAffinity, MetricTarget, Mode, NetworkAttachment,
+    PREFERENCES_MAX, Placement, PortSpec, ProbeAction, RestartCondition, RolloutEngine, RolloutLimits, RolloutStrategy,
+    ScaleTarget, ScalingAlgorithm, Semantics, ServiceAffinityRule, ServiceSpec, StartOrder, UpdateConfig, WEIGHT_MAX,
 };
 use crate::{ByteSize, MilliCpu, Name, system_ports};
 
@@ -499,7 +499,11 @@ fn autoscale(at: Field<'_>, autoscale: &Autoscale, mode: Mode) {
     at.key("concurrency").within(autoscale.concurrency, 1..=u32::MAX);
     at.key("scale_down_after")
         .at_most(autoscale.scale_down_after, SCALING_PERIOD_MAX);
+    if let Some(target) = &autoscale.metric {
+        metric(at.key("metric"), target);
+    }
     let follows_demand = autoscale.requests_per_second.is_some()
+        || autoscale.metric.is_some()
         || autoscale.concurrency.is_some()
         || autoscale.scale_down_after.is_some();
     match autoscale.algorithm {
@@ -507,10 +511,24 @@ fn autoscale(at: Field<'_>, autoscale: &Autoscale, mode: Mode) {
             at.key("behavior")
                 .reject("only the algorithm of Kubernetes has a behavior");
         }
-        ScalingAlgorithm::Kubernetes if follows_demand => at
-            .key("algorithm")
-            .reject("that of Kubernetes supports neither requests_per_second, concurrency nor scale_down_after"),
+        ScalingAlgorithm::Kubernetes if follows_demand => at.key("algorithm").reject(
+            "that of Kubernetes supports neither requests_per_second, concurrency, metric nor scale_down_after",
+        ),
         ScalingAlgorithm::Demand | ScalingAlgorithm::Kubernetes => {}
+    }
+}
+
+fn metric(at: Field<'_>, target: &MetricTarget) {
+    at.key("per_replica").within(target.per_replica, 1..=u32::MAX);
+    match &target.action {
+        ProbeAction::Http(request) if request.host.is_some() => {
+            at.key("http")
+                .reject("a metric is read from a replica, not from a host");
+        }
+        ProbeAction::Exec(_) | ProbeAction::Http(_) => check_action(at, &target.action),
+        ProbeAction::Tcp { .. } | ProbeAction::Grpc { .. } | ProbeAction::Fail(_) => {
+            at.reject("only a command or an HTTP request yields a number");
+        }
     }
 }
 

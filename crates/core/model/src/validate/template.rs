@@ -259,8 +259,11 @@ fn probe(at: Field<'_>, probe: &Probe, is_readiness: bool) {
         at.key("success_threshold")
             .reject("must be 1, except in a readiness probe");
     }
-    let at = at.key("action");
-    match &probe.action {
+    check_action(at.key("action"), &probe.action);
+}
+
+pub(super) fn check_action(at: Field<'_>, action: &ProbeAction) {
+    match action {
         ProbeAction::Exec(words) => command(at.key("exec"), words),
         ProbeAction::Http(request) => http(at.key("http"), request),
         ProbeAction::Fail(reason) => at.key("fail").length(reason.len(), IDENTIFIER_BYTES_MAX),

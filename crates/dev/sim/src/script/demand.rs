@@ -1,6 +1,8 @@
 //! Services that follow their demand. Their clients are in `world::node::clients`, and their load in `world::node::usage`.
 
+use gantry_model::Name;
 use gantry_model::spec::{Autoscale, ScaleTarget};
+use gantry_model::spec::{MetricTarget, ProbeAction};
 use gantry_model::{DurationMs, MilliCpu};
 
 use super::Step;
@@ -24,10 +26,18 @@ pub(super) fn add_sleep(steps: &mut [Step], rng: &mut Rng) {
 pub(super) fn add_autoscaling(steps: &mut [Step], rng: &mut Rng) {
     for (service, spec) in applied_specs(steps) {
         if service == specs::WORKER || (service == specs::BURST && rng.one_in(2)) {
+            let max = rng.between(3, 6) as u32;
+            // The metric is the same load as that of the CPU, so either target asks for the same count.
+            let metric = max.is_multiple_of(2).then(|| MetricTarget {
+                service: Name::new("queue").expect("a valid name"),
+                action: ProbeAction::Exec(vec!["length".to_string()]),
+                per_replica: 100,
+            });
             spec.autoscale = Some(Box::new(Autoscale {
                 min: 1,
-                max: rng.between(3, 6) as u32,
-                cpu: Some(ScaleTarget::Each(MilliCpu(100))),
+                max,
+                cpu: metric.is_none().then_some(ScaleTarget::Each(MilliCpu(100))),
+                metric,
                 scale_down_after: Some(DurationMs::secs(rng.between(5, 15))),
                 ..Autoscale::default()
             }));

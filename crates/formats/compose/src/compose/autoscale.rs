@@ -2,10 +2,10 @@
 //! `queue`.
 
 use gantry_model::MilliCpu;
-use gantry_model::spec::{Autoscale, DemandSpec, Mode, ScaleTarget, ScheduledBounds, ServiceSpec};
+use gantry_model::spec::{Autoscale, DemandSpec, MetricTarget, Mode, ScaleTarget, ScheduledBounds, ServiceSpec};
 
-use super::keys;
 use super::scalar::{count, integer, parsed, time_zone};
+use super::{keys, probes};
 use crate::yaml::cursor::Cursor;
 
 /// A CPU target from this size on is more likely a percentage without its sign.
@@ -34,6 +34,7 @@ pub(crate) fn autoscale(at: &Cursor<'_>, spec: &mut ServiceSpec) -> Option<Autos
         ),
         requests_per_second: at.read("requests_per_second", positive),
         concurrency: at.read("concurrency", positive),
+        metric: at.read("metric", metric),
         scale_down_after: at.read("scale_down_after", parsed),
         schedule: at
             .get("schedule")
@@ -49,13 +50,16 @@ pub(crate) fn autoscale(at: &Cursor<'_>, spec: &mut ServiceSpec) -> Option<Autos
             format!("for a percentage, write {cpu}%"),
         );
     }
-    let has_target = ["cpu", "memory", "requests_per_second", "concurrency"]
+    let has_target = ["cpu", "memory", "requests_per_second", "concurrency", "metric"]
         .iter()
         .any(|key| at.get(key).is_some());
     if !has_target && autoscale.schedule.is_empty() {
         at.error_key(
             "no scaling target or schedule specified",
-            Some("add cpu: 70%, memory: 80%, requests_per_second: 100, concurrency: 10, or a schedule".to_string()),
+            Some(
+                "add cpu: 70%, memory: 80%, requests_per_second: 100, concurrency: 10, a metric, or a schedule"
+                    .to_string(),
+            ),
         );
     }
     if let Some(delay) = at.get("scale_down_after").filter(|_| !has_target) {
@@ -68,6 +72,19 @@ pub(crate) fn autoscale(at: &Cursor<'_>, spec: &mut ServiceSpec) -> Option<Autos
         replicas: replicas.clamp(min, max),
     };
     Some(autoscale)
+}
+
+fn metric(at: &Cursor<'_>) -> Option<MetricTarget> {
+    if !at.check_keys(keys::AUTOSCALE_METRIC) {
+        return None;
+    }
+    let service = at.require("service").and_then(|name| parsed(&name));
+    let per_replica = at.require("per_replica").and_then(|number| positive(&number));
+    Some(MetricTarget {
+        action: probes::metric_action(at)?,
+        service: service?,
+        per_replica: per_replica?,
+    })
 }
 
 /// Reads the settings for idleness and overload from a service's `x-gantry`, after its `autoscale`.
@@ -98,19 +115,51 @@ fn positive(at: &Cursor<'_>) -> Option<u32> {
     u32::try_from(integer(at, 1, i64::from(u32::MAX))?).ok()
 }
 
-/// Checks that the services that scale on requests or limit them have ingress rules, because only the ingress sees requests.
-pub(crate) fn check_requests(root: &Cursor<'_>, parsed: &[super::ParsedService]) {
+/// Checks that each target and limit has something to count.
+pub(crate) fn check_targets(root: &Cursor<'_>, parsed: &[super::ParsedService]) {
     let Some(services) = root.get("services") else { return };
     let has_settings = |spec: &ServiceSpec| spec.autoscale.is_some() || spec.demand.max_concurrency.is_some();
-    for service in parsed
-        .iter()
-        .filter(|service| service.spec.ingress.is_empty() && has_settings(&service.spec))
-    {
-        if let Some(at) = services.get(service.name.as_str())
-            && let Some(extension) = at.get("x-gantry")
-        {
+    for service in parsed.iter().filter(|service| has_settings(&service.spec)) {
+        let Some(at) = services.get(service.name.as_str()) else {
+            continue;
+        };
+        let Some(extension) = at.get("x-gantry") else { continue };
+        // Only the ingress sees requests.
+        if service.spec.ingress.is_empty() {
             reject_request_settings(&extension);
         }
+        if let Some(autoscale) = extension.get("autoscale") {
+            check_concurrency(&autoscale, &service.spec);
+            check_metric_source(&autoscale, service, &services);
+        }
+    }
+}
+
+fn check_concurrency(autoscale: &Cursor<'_>, spec: &ServiceSpec) {
+    let has_ports = !(spec.ingress.is_empty() && spec.ports.is_empty() && spec.expose.is_empty());
+    if let Some(at) = autoscale.get("concurrency").filter(|_| !has_ports) {
+        at.error_with(
+            "the service has no port, so it has no requests or connections to count",
+            "list its port in 'expose', or scale a worker by the length of its queue with 'metric'",
+        );
+    }
+}
+
+fn check_metric_source(autoscale: &Cursor<'_>, service: &super::ParsedService, services: &Cursor<'_>) {
+    let (Some(target), Some(metric)) = (service.spec.metric_target(), autoscale.get("metric")) else {
+        return;
+    };
+    let Some(at) = metric.get("service") else { return };
+    if services.get(target.service.as_str()).is_none() {
+        at.error_with(
+            format!("undefined service '{}'", target.service),
+            "name the service of this project that has the number",
+        );
+    } else if target.service == service.name && service.spec.sleep_after().is_some() {
+        at.error_with(
+            "nothing could read the number while the service has no replica",
+            "read it in another service, or keep one replica with 'min: 1'",
+        );
     }
 }
 

@@ -557,8 +557,15 @@ pub(crate) const AUTOSCALE: &[Key] = &[
     ("memory", Supported),
     ("requests_per_second", Supported),
     ("concurrency", Supported),
+    ("metric", Supported),
     ("scale_down_after", Supported),
     ("schedule", Supported),
+];
+pub(crate) const AUTOSCALE_METRIC: &[Key] = &[
+    ("service", Supported),
+    ("exec", Supported),
+    ("http", Supported),
+    ("per_replica", Supported),
 ];
 pub(crate) const QUEUE: &[Key] = &[("size", Supported), ("timeout", Supported)];
 pub(crate) const FOLLOW: &[Key] = &[

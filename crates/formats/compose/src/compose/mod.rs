@@ -187,7 +187,7 @@ pub(crate) fn application(
     let (mut parsed, mut inactive) = service::services(root, &context);
     jobs::add(root, &mut parsed, &mut inactive, &context);
     traefik::translate(root, &mut parsed, &context);
-    autoscale::check_requests(root, &parsed);
+    autoscale::check_targets(root, &parsed);
     for parsed_service in &mut parsed {
         let own = parsed_service.spec.placement.strategy;
         parsed_service.spec.placement.strategy = own.or(strategy);

@@ -50,6 +50,14 @@ pub(crate) fn replication(at: &Cursor<'_>) -> Option<Box<Replication>> {
     (replication != Replication::default()).then(|| Box::new(replication))
 }
 
+/// Reads the `exec` or the `http` of a mapping whose result is a number.
+pub(crate) fn metric_action(at: &Cursor<'_>) -> Option<ProbeAction> {
+    match one_of(at, &["exec", "http"])? {
+        "exec" => at.read("exec", required_command).map(ProbeAction::Exec),
+        _ => at.read("http", http).map(ProbeAction::Http),
+    }
+}
+
 fn required_command(at: &Cursor<'_>) -> Option<Vec<String>> {
     let words = command_line(at)?;
     if words.is_empty() {

@@ -51,8 +51,7 @@ pub(crate) fn restart(service: &Cursor<'_>, mode: Mode) -> Option<RestartPolicy>
 pub(crate) fn allow_completion(service: &Cursor<'_>, spec: &mut ServiceSpec) {
     let is_configured = service.get("restart").is_some() || service.get("deploy").is_some();
     if !is_configured && spec.stateful.is_none() && spec.autoscale.is_none() {
-        spec.restart.condition = RestartCondition::None;
-        spec.restart.restarts_interrupted = true;
+        spec.restart = RestartPolicy::of_compose().into();
     }
 }
 

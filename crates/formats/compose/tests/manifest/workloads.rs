@@ -136,6 +136,18 @@ fn settings_for_demand_that_cannot_work_are_rejected() {
             "x-gantry.autoscale.cpu: this is 70 cores per replica",
         ),
         (
+            "x-gantry: {autoscale: {max: 2, concurrency: 1}}",
+            "x-gantry.autoscale.concurrency: the service has no port",
+        ),
+        (
+            "x-gantry: {autoscale: {max: 2, metric: {service: queue, exec: [length], per_replica: 1}}}",
+            "x-gantry.autoscale.metric.service: undefined service 'queue'",
+        ),
+        (
+            "x-gantry: {autoscale: {max: 2, metric: {service: queue, per_replica: 1}}}",
+            "x-gantry.autoscale.metric: expected exactly one of exec, http",
+        ),
+        (
             "x-gantry: {max_concurrency: 2}",
             "x-gantry.max_concurrency: only requests through the ingress",
         ),
@@ -156,7 +168,7 @@ fn settings_for_demand_that_cannot_work_are_rejected() {
             "x-gantry.sleep_after: the service cannot sleep or scale to zero, because it uses the network of its node",
         ),
         (
-            "deploy: {endpoint_mode: dnsrr}\nx-gantry: {autoscale: {min: 0, max: 2, concurrency: 5}}",
+            "expose: [80]\ndeploy: {endpoint_mode: dnsrr}\nx-gantry: {autoscale: {min: 0, max: 2, concurrency: 5}}",
             "x-gantry.autoscale.min: the service cannot sleep or scale to zero, because its name resolves to its replicas",
         ),
     ] {
@@ -401,4 +413,25 @@ fn a_kubernetes_store_needs_slots_and_the_network_of_the_pods() {
             .template
             .has_kubernetes_store()
     );
+}
+
+#[test]
+fn changing_how_a_service_scales_replaces_no_replica() {
+    let forms = [
+        "tty: false",
+        "scale: 2",
+        "deploy: {replicas: 3}",
+        "x-gantry: {autoscale: {max: 4, cpu: 0.5}}",
+        "deploy: {replicas: 2}\nx-gantry: {autoscale: {max: 9, cpu: 1}}",
+    ];
+    for before in forms {
+        for after in forms {
+            assert!(
+                !service(before).replaces_replicas(&service(after)),
+                "{before} to {after}"
+            );
+        }
+    }
+    assert!(service("tty: false").replaces_replicas(&service("restart: always")));
+    assert!(service("tty: false").replaces_replicas(&service("scale: 2\ntty: true")));
 }

@@ -86,7 +86,7 @@ impl Translation<'_> {
             memory_limit: limit(source, "memory").map(ByteSize),
             cpu_reservation: cpu,
             memory_reservation: ByteSize(request(source, "memory").unwrap_or(0)),
-            cpu_shares: Some(cpu_shares(cpu)),
+            cpu_shares: Some(cpu.to_shares()),
             ..Resources::default()
         };
         let mut names = source.string_map("resources.limits");
@@ -125,16 +125,11 @@ impl Translation<'_> {
                 memory_limit: limit(pod, "memory").map(ByteSize),
                 cpu_reservation: cpu,
                 memory_reservation: ByteSize(reserved("memory", memory.0)),
-                cpu_shares: Some(cpu_shares(cpu)),
+                cpu_shares: Some(cpu.to_shares()),
                 ..Resources::default()
             })
         })
     }
-}
-
-/// One core is 1024, within the kernel's bounds.
-fn cpu_shares(cpu: MilliCpu) -> u64 {
-    (cpu.0.saturating_mul(1024) / 1000).clamp(2, 262_144)
 }
 
 fn has_pod_resources(pod: &Value) -> bool {

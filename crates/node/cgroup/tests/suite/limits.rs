@@ -10,9 +10,10 @@ use std::time::Duration;
 use crate::support::{Fixture, some_disk};
 use gantry_cgroup::{
     CgroupError, Controller, CpuLimits, CpusetLimits, Device, DevicePolicy, DeviceRule, Group, IoLimits, Limit, Limits,
-    MemoryLimits, NetworkLimits, RdmaLimit, Swap,
+    MemoryLimits, NetworkLimits, RdmaLimit, Swap, node_cpu,
 };
 use gantry_env::{Env, System};
+use gantry_model::spec::Resources;
 use gantry_model::{ByteSize, MilliCpu};
 
 const MIB: u64 = 1 << 20;
@@ -704,4 +705,46 @@ fn device_policy_can_be_updated() {
     };
     group.update(&open).expect("allows all");
     assert!(can_read("/dev/null") && can_read("/dev/zero"));
+}
+
+#[test]
+fn a_reservation_raises_the_cpu_weight_in_proportion() {
+    let Some(fixture) = Fixture::new("reserved", &[Controller::Cpu]) else {
+        return;
+    };
+    let half = MilliCpu(node_cpu().0 / 2);
+    for (name, cpu_shares, shares, weight) in [
+        ("compose", None, "51712", "5050"),
+        ("pod", Some(half.to_shares()), "51712", "5050"),
+        ("explicit", Some(2), "2", "1"),
+    ] {
+        let resources = Resources {
+            cpu_reservation: half,
+            cpu_shares,
+            ..Resources::default()
+        };
+        fixture.create(name, &Limits::of(&resources).expect("there are no devices"));
+        fixture.expect(name, ("cpu/cpu.shares", shares), ("cpu.weight", weight));
+    }
+}
+
+#[test]
+fn the_parent_is_protected_by_the_sum_of_the_memory_reservations() {
+    let Some(fixture) = Fixture::new("protected", &[Controller::Memory]) else {
+        return;
+    };
+    let groups = [("one", 8), ("two", 16)].map(|(name, mib)| {
+        let mut limits = Limits::default();
+        limits.memory.reservation = Some(Limit::Max(mib * MIB));
+        fixture.create(name, &limits)
+    });
+    let parent = Group::at(&fixture.layout, "", &fixture.parent);
+    for (group, mib) in groups.iter().zip([24, 16]) {
+        parent.protect_reservations().expect("the parent exists");
+        // In v1, a soft limit does not depend on that of the parent.
+        if !fixture.is_v1(Controller::Memory) {
+            assert_eq!(fixture.read_unified("", "memory.low"), (mib * MIB).to_string());
+        }
+        group.remove().expect("it is empty");
+    }
 }

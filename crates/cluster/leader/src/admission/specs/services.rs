@@ -218,11 +218,12 @@ fn fit_cluster_version(state: &State, object: &str, spec: &mut ServiceSpec) -> R
         RolloutEngine::Window(limits) => limits.obeys_trial,
     };
     let has_trial = asks_for_trial(&spec.update) || asks_for_trial(&spec.rollback);
-    if has_trial || spec.takes_turns() {
-        let settings = match has_trial {
-            true => "the settings of a trial",
-            false => "roles, handovers and disruption groups",
-        };
+    let newer = [
+        (has_trial, "the settings of a trial"),
+        (spec.takes_turns(), "roles, handovers and disruption groups"),
+        (spec.metric_target().is_some(), "targets for a metric"),
+    ];
+    if let Some((_, settings)) = newer.into_iter().find(|(is_used, _)| *is_used) {
         let reason = format!("{settings} require cluster version {}", ClusterVersion::TRIALS);
         return Err(
             ApiError::invalid(object, reason).hint("finish the upgrade of the cluster, or remove these settings")
@@ -589,11 +590,16 @@ fn mark_scaled(service: &mut Service, cause: UpdateCause) {
     }
 }
 
-/// Preserves the autoscaled replica count, which a manifest does not carry.
+/// Preserves the replica count of a service that is autoscaled, or is from now on. A manifest does not carry that.
 fn keep_scaled(existing: &Service, spec: &mut ServiceSpec) {
-    let is_valid = existing.spec.mode.slots().is_some_and(|slots| slots <= REPLICAS_MAX);
-    if existing.spec.autoscale.is_some() && spec.autoscale.is_some() && is_valid {
+    let (Mode::Replicated { replicas }, Some(autoscale)) = (existing.spec.mode, &spec.autoscale) else {
+        return;
+    };
+    if replicas <= REPLICAS_MAX && existing.spec.autoscale.is_some() {
         spec.mode = existing.spec.mode;
+    } else if let Mode::Replicated { replicas: declared } = spec.mode {
+        let replicas = replicas.min(autoscale.max).max(declared);
+        spec.mode = Mode::Replicated { replicas };
     }
 }
 

@@ -61,6 +61,10 @@ pub struct FakeAcks {
     pub watch_status: Option<WatchStatus>,
     /// The time just after the last step of the leader's clock.
     pub clock_stepped_at: Option<Timestamp>,
+    /// The connections of replicas.
+    pub clients: BTreeMap<ReplicaId, gantry_model::demand::Clients>,
+    /// Whether those are not known yet.
+    pub is_counting: bool,
     now: Timestamp,
 }
 
@@ -76,6 +80,13 @@ impl Acks for FakeAcks {
     fn since_lease_expiry(&self, node: NodeId) -> Option<DurationMs> {
         let ended = self.lease_ended.get(&node).filter(|ended| **ended <= self.now)?;
         Some(self.now.since(*ended))
+    }
+
+    fn clients(
+        &self,
+        _: &gantry_model::object::Service,
+    ) -> Option<&BTreeMap<ReplicaId, gantry_model::demand::Clients>> {
+        (!self.is_counting).then_some(&self.clients)
     }
 
     fn clock_stepped_at(&self) -> Option<Timestamp> {

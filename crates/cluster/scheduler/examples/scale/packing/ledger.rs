@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::bound::NodeBound;
-use super::trace::{Size, difference, fits, sum};
+use super::trace::{CPU, Size, difference, fits, sum};
 
 /// Gantry's default limit of replicas on a node.
 pub const PODS_MAX: u64 = 238;
@@ -58,6 +58,9 @@ pub struct Ledger {
     bound: NodeBound,
     node_seconds: f64,
     node_seconds_min: f64,
+    /// In millicores: those of the nodes in use, and those that pods reserve.
+    core_seconds: f64,
+    core_seconds_reserved: f64,
 }
 
 impl Ledger {
@@ -75,6 +78,8 @@ impl Ledger {
             bound: NodeBound::new(nodes),
             node_seconds: 0.0,
             node_seconds_min: 0.0,
+            core_seconds: 0.0,
+            core_seconds_reserved: 0.0,
         }
     }
 
@@ -130,6 +135,10 @@ impl Ledger {
         let seconds = (time - self.now) as f64;
         self.node_seconds += seconds * self.nodes_in_use() as f64;
         self.node_seconds_min += seconds * self.nodes_min() as f64;
+        let in_use = (0..self.capacity.len()).filter(|node| self.pods_on[*node] > 0);
+        let cores: u64 = in_use.map(|node| self.capacity[node][CPU] - self.global[CPU]).sum();
+        self.core_seconds += seconds * cores as f64;
+        self.core_seconds_reserved += seconds * self.total[CPU] as f64;
         self.now = time;
     }
 
@@ -147,6 +156,11 @@ impl Ledger {
     /// Returns the node-hours so far, in percent above the bound.
     pub fn excess_node_hours(&self) -> f64 {
         100.0 * (self.node_seconds - self.node_seconds_min) / self.node_seconds_min.max(1.0)
+    }
+
+    /// Returns the core-hours of the nodes in use so far, in percent above those that pods have reserved.
+    pub fn excess_core_hours(&self) -> f64 {
+        100.0 * (self.core_seconds - self.core_seconds_reserved) / self.core_seconds_reserved.max(1.0)
     }
 
     fn reserve(&mut self, node: usize, size: Size) {

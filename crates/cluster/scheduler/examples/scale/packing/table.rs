@@ -358,7 +358,12 @@ fn nodes_in_use(ledger: &Ledger, label: &str) -> String {
 }
 
 fn node_hours(ledger: &Ledger, label: &str) -> String {
-    format!("{:.1} %{}", ledger.excess_node_hours(), remarks(ledger, label))
+    format!(
+        "{:.1} %; cores {:.1} %{}",
+        ledger.excess_node_hours(),
+        ledger.excess_core_hours(),
+        remarks(ledger, label)
+    )
 }
 
 /// Formats the label and what a result has cost, such as ` (model, 2 rejected)`.

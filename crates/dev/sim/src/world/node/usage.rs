@@ -41,6 +41,12 @@ impl World {
                 is_saturated: false,
             };
             samples.push(MetricSample::Use(*id, sample));
+            if worker.item.spec.metric_target().is_some() {
+                // The source fails at some loads.
+                let load = self.load(service);
+                let value = (!load.is_multiple_of(5)).then_some(load * 1000);
+                samples.push(MetricSample::Metric { service, value });
+            }
         }
         if self.script.has(Feature::Relief) {
             samples.push(MetricSample::Load(machine.id, self.usage_report(node)));

@@ -70,6 +70,8 @@ pub struct AgentConfig {
     pub provider_id: Option<String>,
     /// When replicas are evicted under node pressure.
     pub eviction: EvictionConfig,
+    /// How much the node keeps of logs and measurements.
+    pub history: HistoryConfig,
     /// HTTP ingress listeners, opened once a service has an ingress rule.
     pub ingress: gantry_ingress::Config,
     /// The cluster versions that the agent supports.
@@ -77,6 +79,24 @@ pub struct AgentConfig {
     /// Which binaries the agent accepts through the API. If it accepts any, the caller of `run` must follow it with
     /// `gantry_upgrade::restart_if_upgrading`.
     pub remote_upgrade: RemoteUpgrade,
+}
+
+/// How much the node keeps of logs and measurements.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HistoryConfig {
+    /// The age at which they are deleted.
+    pub retention: DurationMs,
+    /// Their disk space; a tenth of the file system if unset, as for journald.
+    pub size_max: Option<ByteSize>,
+}
+
+impl Default for HistoryConfig {
+    fn default() -> Self {
+        Self {
+            retention: DurationMs::secs(14 * 24 * 3600),
+            size_max: None,
+        }
+    }
 }
 
 /// When replicas are evicted under node pressure.
@@ -144,6 +164,7 @@ impl Default for AgentConfig {
             max_replicas: None,
             provider_id: None,
             eviction: EvictionConfig::default(),
+            history: HistoryConfig::default(),
             ingress: gantry_ingress::Config::default(),
             versions: VersionRange::CURRENT,
             remote_upgrade: RemoteUpgrade::Refused("runs inside another command"),

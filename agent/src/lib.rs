@@ -24,6 +24,7 @@ mod data_dir;
 mod drivers;
 mod engine;
 mod grpc;
+mod history;
 mod host;
 mod kubelet_dirs;
 mod limits;
@@ -103,7 +104,7 @@ use crate::session::identity::{self, Member};
 use crate::session::membership;
 use crate::session::{NodeInfo, Session};
 use crate::volume_moves::Moves;
-pub use config::{AGENT_PORT, AgentConfig, EvictionConfig, Join};
+pub use config::{AGENT_PORT, AgentConfig, EvictionConfig, HistoryConfig, Join};
 pub use gantry_datapath::{run_dns_broker, run_dns_process, run_tunnel_daemon};
 pub use gantry_ingress::Config as IngressConfig;
 pub use gantry_ingress::process::run as serve_ingress;
@@ -196,6 +197,7 @@ struct Agent {
     docker_socket: Option<DockerSocket>,
     kubelet: TcpListener,
     pressure: pressure::Monitor,
+    history: HistoryConfig,
     upgrader: Upgrader,
     /// Cancelled when the agent must exit for a new binary.
     upgrade_requested: CancellationToken,
@@ -371,7 +373,11 @@ impl Agent {
             upgrade_requested.clone(),
         );
         let service = NodeService {
-            usage: Arc::new(usage::Recorder::new(Arc::clone(&shared), containers.clone())),
+            usage: Arc::new(usage::Recorder::new(
+                Arc::clone(&shared),
+                containers.clone(),
+                servers.clone(),
+            )),
             shared,
             containers,
             engine,
@@ -382,6 +388,7 @@ impl Agent {
             registries,
             readers: grpc::TransferLimiter::default(),
             forwarded: Arc::new(KeyedLimiter::per_key(limits::NAMESPACE_FORWARDS_MAX)),
+            searches: Arc::new(KeyedLimiter::per_key(limits::LOG_SEARCHES_MAX)),
             copies: Arc::new(KeyedLimiter::per_key(limits::NAMESPACE_COPIES_MAX)),
             execs: Default::default(),
             builder,
@@ -407,6 +414,7 @@ impl Agent {
             docker_socket,
             kubelet,
             pressure,
+            history: config.history,
             upgrader,
             upgrade_requested,
         })
@@ -598,6 +606,7 @@ impl Agent {
         tasks.spawn(async move { grpc::names::sync(&naming, sessions, &naming.shutdown).await });
         tasks.spawn(async move {
             grpc::run_maintenance(&service, &service.shutdown).await;
+            history::flush(&service.shared).await;
             service.engine.finished().await;
         });
     }
@@ -608,6 +617,7 @@ impl Agent {
         let pressure = self.pressure.clone();
         let recorder = Arc::clone(&service.usage);
         tasks.spawn_until_cancelled(async move { recorder.run().await });
+        tasks.spawn_until_cancelled(history::keep(Arc::clone(&service.shared), self.history));
         tasks.spawn_until_cancelled(network::floating::announce(
             Arc::clone(&service.shared),
             service.diagnostics.node,

@@ -94,6 +94,8 @@ const _: () = assert!(
 pub const DATAPATH_CHECK_INTERVAL: DurationMs = DurationMs(60_000);
 /// The shorter intervals while other nodes have yet to respond to a new tunnel key, which causes no event either.
 pub const REKEY_CHECK: Backoff = Backoff::new(Duration::from_secs(2), DATAPATH_CHECK_INTERVAL.to_std());
+/// The searches in logs that one namespace may have open. Each holds the current log files, and waits for its client.
+pub const LOG_SEARCHES_MAX: usize = 32;
 /// Interval at which expired logs of removed replicas are deleted.
 pub const LOG_EXPIRY_INTERVAL: DurationMs = DurationMs(60_000);
 /// Attempts to release a replica's network and rootfs before its address is freed regardless.

@@ -30,6 +30,10 @@ class Scenario:
     per_replica: float = 3
     path: str = "/wait"
     resources: dict = dataclasses.field(default_factory=dict)
+    environment: dict = dataclasses.field(default_factory=dict)
+    max_concurrency: int = 1
+    # How long a client waits.
+    timeout_s: float = TIMEOUT_S
     # The start and end of a step. Its requests are evenly spaced; all others are a Poisson process.
     step: tuple[float, float] | None = None
     # The changes of direction that the curve needs.
@@ -65,6 +69,7 @@ def scenarios(seconds):
     by_cpu = {"autoscale": {"cpu": "70%"}, "per_replica": 3.45, "path": "/cpu", "resources": {"reservations": cpu, "limits": cpu}}
     hour_s = max(1, round(seconds / 24))
     hour = {"scale_down_after": f"{hour_s}s"}
+    slow = {"path": "/second", "environment": {"START_S": 6, "FORK": 1}, "max_concurrency": 4, "timeout_s": 30, "failed_max": 0}
     return [
         Scenario("rate", "Step, by request rate", autoscale=BY_RATE, failed_max=0.005, **step(20.2)),
         Scenario("cpu", "Step, by CPU", **by_cpu, failed_max=0.02, ready_s_max=4, **step(30.5)),
@@ -74,6 +79,7 @@ def scenarios(seconds):
         Scenario("day", f"Day, scale-in after {hour_s} s", day, BY_RATE | hour, cost_max=1.5),
         Scenario("day-cpu", f"Day by CPU, scale-in after {hour_s} s", day, **by_cpu | {"autoscale": by_cpu["autoscale"] | hour}, cost_max=1.5),
         Scenario("day-default", "Day, scale-in after 2 min", day, BY_RATE, cost_max=1.5),
+        Scenario("day-slow", "Day by concurrency, start of 6 s", day, {"max": 20, "concurrency": 3} | hour, **slow, cost_max=1.4),
     ]
 
 
@@ -135,7 +141,7 @@ class Generator:
     async def send(self, scenario, due):
         request = Request(due, self.now() - due)
         try:
-            request.replica = replica_of(await asyncio.wait_for(self.exchange(scenario), TIMEOUT_S))
+            request.replica = replica_of(await asyncio.wait_for(self.exchange(scenario), scenario.timeout_s))
         except (OSError, asyncio.TimeoutError):
             return request
         if request.replica:

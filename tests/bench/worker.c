@@ -3,7 +3,8 @@
 //
 // It is also a queue: /add?N adds jobs, /take responds with 1 if it has handed one out, /finish completes one, and /unfinished counts the
 // jobs that wait or are in progress. With QUEUE, which is the address of such a queue, it works on its jobs for JOB_S seconds each instead.
-// With START_CPU_MS, it uses that much CPU time before it listens.
+// Before it listens, it uses START_CPU_MS of CPU time and waits for START_S seconds. With FORK, each request has its own process, and
+// /second takes that long.
 
 #include <arpa/inet.h>
 #include <netinet/in.h>
@@ -77,17 +78,20 @@ static void serve(int client, unsigned identity) {
     struct pollfd closed = {.fd = client, .events = POLLIN};
     if (poll(&closed, 1, 0) > 0) return;
     if (strncmp(request, "GET /wait ", 10) == 0) usleep(250000);
+    if (strncmp(request, "GET /second ", 12) == 0) sleep(1);
     if (strncmp(request, "GET /cpu ", 9) == 0) use_cpu(10);
     int number = serve_queue(request);
     const char *head = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 8\r\n\r\n";
     dprintf(client, number < 0 ? "%s%08x" : "%s%8u", head, number < 0 ? identity : (unsigned)number);
 }
 
-int main(void) {
+int main(int argc, char **argv) {
     signal(SIGTERM, stop);
     signal(SIGPIPE, SIG_IGN);
     if (getenv("QUEUE") && getenv("JOB_S")) work(getenv("QUEUE"), atoi(getenv("JOB_S")));
     if (getenv("START_CPU_MS")) use_cpu(atol(getenv("START_CPU_MS")));
+    if (getenv("START_S")) sleep(atoi(getenv("START_S")));
+    signal(SIGCHLD, SIG_IGN);
     unsigned identity;
     struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(80)};
     int listener = socket(AF_INET, SOCK_STREAM, 0);
@@ -98,7 +102,14 @@ int main(void) {
     for (;;) {
         int client = accept(listener, NULL, NULL);
         if (client < 0) continue;
-        serve(client, identity);
+        if (!getenv("FORK")) {
+            serve(client, identity);
+        } else if (fork() == 0) {
+            // Without the mark, the process does not count as a replica.
+            argv[argc - 1][0] = '-';
+            serve(client, identity);
+            _exit(0);
+        }
         close(client);
     }
 }

@@ -11,7 +11,8 @@
 //! | `replicas/ID/boot.json` | for a container that may complete, the boot in which it was last started |
 //! | `replicas/ID/…` | bundle, log and anonymous volumes (owned by the drivers) |
 //! | `csi/` | the journal of calls to CSI drivers (see `csi`) |
-//! | `retained-logs/` | logs of removed replicas (see `retained_logs`) |
+//! | `retained-logs/` | logs of removed replicas, until they are in the history (see `retained_logs`) |
+//! | `history/` | compressed logs and measurements (see `gantry_history`) |
 //! | `trash/` | directories that are being deleted (see `trash`) |
 //! | `volumes/.moves/` | records and incoming copies of volume moves (see `volume_moves`) |
 //! | `volumes/`, `images/`, `shim/` | owned by the drivers |
@@ -28,10 +29,12 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use gantry_env::{WriteOptions, read_checksummed, write_atomic, write_checksummed};
+use gantry_history::{History, LogDirectory, LogSource};
 use gantry_image_store::ImageConfig;
 use gantry_lifecycle::Machine;
 use gantry_model::assignment::{Assignment, ReplicaAssignment};
@@ -71,6 +74,9 @@ pub struct Disk {
     /// The namespace and service of the records that [`Self::records_of`] has seen. They never change.
     services: Mutex<BTreeMap<ReplicaId, (Name, Name)>>,
     pub(crate) probe: WriteProbe,
+    pub(crate) history: History,
+    /// Whether the cluster has reached the version whose agents know the history. An older one would never delete it.
+    may_write_history: AtomicBool,
     _lock: Flock<File>,
 }
 
@@ -169,6 +175,10 @@ impl Disk {
             saving_servers: Mutex::default(),
             services: Mutex::default(),
             probe: WriteProbe::new(data_dir),
+            history: History::new(data_dir.join("history")),
+            may_write_history: recorded
+                .is_some_and(|recorded| recorded.min >= ClusterVersion::HISTORY)
+                .into(),
             _lock: lock,
         };
         let replicas = disk.data_dir.join("replicas");
@@ -187,11 +197,47 @@ impl Disk {
         let recorded: VersionRange = fs::read_to_string(&path)?.trim().parse().map_err(io::Error::other)?;
         // An agent that is one version behind the cluster writes only its own formats.
         let min = version.min(recorded.max);
-        if min <= recorded.min {
-            return Ok(());
+        if min > recorded.min {
+            let narrowed = VersionRange { min, ..recorded };
+            write_atomic(&path, format!("{narrowed}\n").as_bytes(), WriteOptions::PRIVATE)?;
         }
-        let narrowed = VersionRange { min, ..recorded };
-        write_atomic(&path, format!("{narrowed}\n").as_bytes(), WriteOptions::PRIVATE)
+        self.may_write_history.fetch_or(min >= ClusterVersion::HISTORY, Relaxed);
+        Ok(())
+    }
+
+    /// Returns whether files may be added to the history.
+    pub(crate) fn may_write_history(&self) -> bool {
+        self.may_write_history.load(Relaxed)
+    }
+
+    /// Returns the log directory of one of a replica's containers.
+    pub(crate) fn log_directory(&self, item: &ReplicaAssignment, container: &Name) -> LogDirectory {
+        let template = &item.spec.template;
+        LogDirectory {
+            source: LogSource {
+                namespace: item.namespace.to_string(),
+                service: item.service_name.to_string(),
+                slot: item.slot.to_string(),
+                replica: item.id,
+                revision: item.revision,
+                container: container.to_string(),
+                is_main: *container == template.first().name,
+            },
+            path: self.replica(template.container_id(item.id, container)).join("log"),
+            is_removed: false,
+        }
+    }
+
+    /// Returns the log directories of all replicas, including removed ones.
+    pub(crate) fn log_directories(&self) -> Result<Vec<LogDirectory>, ApiError> {
+        let mut directories = Vec::new();
+        for Record { item, .. } in self.records()? {
+            let containers = item.spec.template.all();
+            directories.extend(containers.map(|container| self.log_directory(&item, &container.name)));
+        }
+        // They come last, so that a replica that is being removed is not missed.
+        directories.extend(self.retained_logs().directories());
+        Ok(directories)
     }
 
     /// Returns the data directory.

@@ -1,4 +1,5 @@
-//! The logs of replicas that were removed from this node, which stay readable for a while.
+//! The logs of replicas that were removed from this node. They wait here for the history, so that no removal waits for compression. They
+//! expire if the history cannot take them, as during an upgrade from 0.1.0.
 //!
 //! `retained-logs/REPLICA/` contains `replica.json` and the log directory of each container.
 
@@ -6,6 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use gantry_env::{read_checksummed, with_checksum};
+use gantry_history::{LogDirectory, LogSource};
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::{DurationMs, ReplicaId, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -29,6 +31,23 @@ pub(crate) struct RemovedReplica {
     /// The container whose log is read by default.
     pub(crate) first_container: String,
     pub(crate) removed_at: Timestamp,
+    /// 0.1.0 neither writes nor reads it.
+    #[serde(default)]
+    pub(crate) revision: u32,
+}
+
+impl RemovedReplica {
+    fn source(&self, container: &str) -> LogSource {
+        LogSource {
+            namespace: self.namespace.clone(),
+            service: self.service.clone(),
+            slot: self.name.rsplit('.').next().unwrap_or_default().to_string(),
+            replica: self.id,
+            revision: self.revision,
+            container: container.to_string(),
+            is_main: container == self.first_container,
+        }
+    }
 }
 
 /// The retained logs in a data directory. All methods block.
@@ -58,6 +77,7 @@ impl RetainedLogs {
             name: item.name(),
             first_container: template.first().name.to_string(),
             removed_at: now,
+            revision: item.revision,
         };
         for container in template.all() {
             let id = template.container_id(item.id, &container.name);
@@ -74,19 +94,37 @@ impl RetainedLogs {
         }
     }
 
-    /// Returns the replicas, the oldest first.
-    pub(crate) fn list(&self) -> Vec<RemovedReplica> {
-        let mut all: Vec<RemovedReplica> = children(&self.root()).iter().filter_map(|dir| record(dir)).collect();
-        all.sort_by_key(|replica| replica.removed_at);
-        all
+    /// Returns the log directories of all containers.
+    pub(crate) fn directories(&self) -> Vec<LogDirectory> {
+        let mut directories = Vec::new();
+        for dir in children(&self.root()) {
+            let Some(replica) = record(&dir) else { continue };
+            for path in children(&dir) {
+                let container = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".log"));
+                let source = container.map(|container| replica.source(container));
+                directories.extend(source.map(|source| LogDirectory {
+                    source,
+                    path,
+                    is_removed: true,
+                }));
+            }
+        }
+        directories
     }
 
-    /// Returns the path of a container's current log file, which may not exist.
-    pub(crate) fn log(&self, replica: ReplicaId, container: &str) -> Option<PathBuf> {
-        let name = format!("{container}.log");
-        let mut dirs = children(&self.root().join(replica.to_string())).into_iter();
-        let dir = dirs.find(|dir| dir.file_name().is_some_and(|own| own == name.as_str()))?;
-        Some(dir.join("container.log"))
+    /// Deletes one of those directories if it is empty, and with the last one its replica.
+    pub(crate) fn forget(&self, log: &LogDirectory) {
+        let dir = self.root().join(log.source.replica.to_string());
+        // While the replica has its own directory, the log of its next container may still arrive.
+        let is_complete = !self
+            .data_dir
+            .join("replicas")
+            .join(log.source.replica.to_string())
+            .exists();
+        if is_complete && fs::remove_dir(&log.path).is_ok() && children(&dir).len() == 1 {
+            // What remains expires.
+            let _ = gantry_sys::tree::remove_all(&dir);
+        }
     }
 
     /// Deletes the logs that are too old or exceed the size limit, or all of them if the disk is almost full.
@@ -128,6 +166,8 @@ fn size(dir: &Path) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     fn add(logs: &RetainedLogs, id: u64, bytes: u64) {
@@ -140,10 +180,11 @@ mod tests {
             name: format!("web.{id}"),
             first_container: "main".into(),
             removed_at: Timestamp(id),
+            revision: 1,
         };
         let record = with_checksum(&serde_json::to_vec(&replica).unwrap());
         fs::write(dir.join(RECORD_FILE), record).unwrap();
-        let log = fs::File::create(logs.log(replica.id, "main").unwrap()).unwrap();
+        let log = fs::File::create(dir.join("main.log/container.log")).unwrap();
         log.set_len(bytes).unwrap();
     }
 
@@ -154,12 +195,11 @@ mod tests {
         for id in 1..=3 {
             add(&logs, id, BYTES_MAX / 2);
         }
-        let left = || logs.list().iter().map(|replica| replica.id.0).collect::<Vec<_>>();
+        let left = || BTreeSet::from_iter(logs.directories().iter().map(|log| log.source.replica.0));
         logs.expire(Timestamp(4), false);
-        assert_eq!(left(), [2, 3]);
+        assert_eq!(left(), [2, 3].into());
         logs.expire(Timestamp(2).after(RETENTION), false);
-        assert_eq!(left(), [3]);
-        assert_eq!(logs.log(ReplicaId(3), "../3/main"), None);
+        assert_eq!(left(), [3].into());
         logs.expire(Timestamp(4), true);
         assert!(left().is_empty());
     }

@@ -454,7 +454,7 @@ impl Inner {
             host_files: launch.host_files.clone(),
             data_files: launch.data_files.clone(),
             cgroup_parent: self.cgroup_parent.clone(),
-            log: log_settings(log, &container.log),
+            log: log_settings(log, &container.log, launch.namespace.is_some()),
             options: launch.options.clone(),
         }
     }
@@ -552,8 +552,15 @@ fn image_defaults(launch: &LaunchSpec) -> ImageDefaults {
     }
 }
 
-fn log_settings(path: PathBuf, limits: &LogLimits) -> LogSettings {
+fn log_settings(path: PathBuf, limits: &LogLimits, is_replica: bool) -> LogSettings {
     let defaults = LogSettings::at(path);
+    if is_replica && !limits.has_limit() {
+        return LogSettings {
+            size_max: gantry_history::FILE_BYTES,
+            files_max: gantry_history::FILES_MAX,
+            ..defaults
+        };
+    }
     LogSettings {
         // A size of zero would retain nothing.
         size_max: limits.size_max.filter(|size| size.0 > 0).unwrap_or(defaults.size_max),

@@ -1,9 +1,12 @@
-//! Streams the logs of a replica or container from the file that its shim writes.
+//! Streams the log of one container: what the history has of it, and then the files that its shim writes.
 
-use std::path::PathBuf;
+use std::io;
+use std::path::Path;
 
-use gantry_model::{ApiError, DurationMs, NodeId, Timestamp};
+use gantry_history::{Hold, LineFilter, LogDirectory, LogQuery, Search};
+use gantry_model::{ApiError, DurationMs, Timestamp};
 use gantry_proto::api::{LogRecord, LogsRequest};
+use gantry_proto::internal::SearchLogsRequest;
 use gantry_rpc::status::from_error;
 use gantry_rpc::task;
 use gantry_runtime::logs::{Range, Reader, Record, Stream};
@@ -12,10 +15,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use super::log_search::{self, query_of, unreadable};
 use super::{NodeService, ResponseStream, STREAM_BUFFER};
-use crate::data_dir::retained_logs::RetainedLogs;
+use crate::data_dir::Disk;
+use crate::host::blocking_in_turn;
 use crate::host::clock::Clock;
-use crate::host::{blocking, blocking_in_turn};
 
 /// Number of records read per batch.
 const BATCH: usize = 256;
@@ -28,76 +32,113 @@ const FIRST_INTERVAL: DurationMs = DurationMs(2);
 
 /// Opens a log stream.
 pub(super) async fn open(service: &NodeService, request: LogsRequest) -> Result<ResponseStream<LogRecord>, ApiError> {
-    let (sender, stream) = mpsc::channel(STREAM_BUFFER);
     if request.removed {
-        task::spawn(send_retained(service.clone(), request, sender));
-        return Ok(ReceiverStream::new(stream));
+        // Servers ask this way until the cluster version is raised.
+        let request = SearchLogsRequest {
+            logs: Some(request),
+            ..SearchLogsRequest::default()
+        };
+        return log_search::open(service, request).await;
     }
     let target = service.container_of(&request.replica, &request.container).await?;
-    let reader = open_reader(target.containers.log(target.id), &request).await?;
+    let path = target.containers.log(target.id);
+    let node = service.clone();
+    let wanted = request.clone();
+    let opening = move || Log::open(&node.shared.disk, &path, target.log.as_ref(), &wanted);
+    let log = blocking_in_turn("logs", &request.namespace, opening).await?;
+    let (sender, stream) = mpsc::channel(STREAM_BUFFER);
     let follower = Follower {
         is_active: target.is_active,
-        ..Follower::new(service, &request, target.name, sender)
+        namespace: request.namespace,
+        replica: target.name,
+        node: service.node.clone(),
+        until_ns: (request.until_ms > 0).then(|| request.until_ms.saturating_mul(1_000_000)),
+        follow: request.follow,
+        clock: service.shared.clock.clone(),
+        sender,
+        shutdown: service.shutdown.clone(),
     };
-    task::spawn(follower.run(reader));
+    let node = service.clone();
+    task::spawn(async move {
+        let (earlier, _hold) = log.earlier.unzip();
+        if let Some(earlier) = earlier {
+            let sending = log_search::send(&node, &follower.namespace, earlier, &follower.sender);
+            if node.shutdown.run_until_cancelled(sending).await != Some(true) {
+                return;
+            }
+        }
+        follower.run(log.files).await;
+    });
     Ok(ReceiverStream::new(stream))
 }
 
-/// Sends the logs of the removed replicas that the request names, one replica after another.
-async fn send_retained(service: NodeService, request: LogsRequest, sender: mpsc::Sender<Result<LogRecord, Status>>) {
-    let logs = service.shared.disk.retained_logs();
-    let wanted = request.clone();
-    let id = service.diagnostics.node;
-    let node = service.node.clone();
-    for (name, path) in blocking(move || find_retained(&logs, &wanted, id, &node)).await {
-        match open_reader(path, &request).await {
-            Ok(reader) => {
-                Follower::new(&service, &request, name, sender.clone())
-                    .run(reader)
-                    .await
-            }
-            // The client may have disconnected.
-            Err(error) => drop(sender.send(Err(from_error(&error))).await),
-        }
-    }
+/// An open log.
+struct Log {
+    /// What has left the directory of a replica's container.
+    earlier: Option<(Search, Hold)>,
+    files: Files,
 }
 
-/// Returns the name and the log of each match. The server has authorized the request for its namespace, or for all if that is empty.
-fn find_retained(logs: &RetainedLogs, request: &LogsRequest, node: NodeId, node_name: &str) -> Vec<(String, PathBuf)> {
-    let mut found = Vec::new();
-    for mut replica in logs.list() {
-        // Users know a global replica by the name of its node.
-        if replica.name == format!("{}.{node}", replica.service) {
-            replica.name = format!("{}.{node_name}", replica.service);
-        }
-        let is_named = [&replica.service, &replica.name, &replica.id.to_string()].contains(&&request.replica);
-        if !is_named || !(request.namespace.is_empty() || request.namespace == replica.namespace) {
-            continue;
-        }
-        let (container, name) = match request.container.as_str() {
-            "" => (replica.first_container.as_str(), replica.name.clone()),
-            other => (other, format!("{}/{other}", replica.name)),
+/// The files in a container's directory.
+struct Files {
+    reader: Reader,
+    filter: LineFilter,
+}
+
+impl Log {
+    /// Blocks.
+    fn open(disk: &Disk, path: &Path, log: Option<&LogDirectory>, request: &LogsRequest) -> Result<Self, ApiError> {
+        let query = query_of(request)?;
+        let open = |path: &Path| Files::open(path, request, query);
+        let opened = match log {
+            Some(log) => disk
+                .history
+                .with_earlier_lines(log, open)
+                .map(|(files, search, hold)| Self {
+                    earlier: Some((search, hold)),
+                    files,
+                }),
+            None => open(path).map(|(files, _)| Self { earlier: None, files }),
         };
-        found.extend(logs.log(replica.id, container).map(|path| (name, path)));
+        opened.map_err(|error| unreadable(&error))
     }
-    found
 }
 
-async fn open_reader(path: PathBuf, request: &LogsRequest) -> Result<Reader, ApiError> {
-    let range = Range {
-        tail: usize::try_from(request.tail).ok(),
-        since: (request.since_ms > 0).then_some(Timestamp(request.since_ms)),
-    };
-    let opened = blocking_in_turn("logs", &request.namespace, move || Reader::open(&path, range)).await;
-    let mut reader = opened.map_err(|error| unreadable(&error))?;
-    if range.tail.is_some() && !request.follow {
-        reader.close();
+impl Files {
+    /// Also returns what remains of the query for earlier lines.
+    fn open(path: &Path, request: &LogsRequest, query: LogQuery) -> io::Result<(Self, LogQuery)> {
+        let range = Range {
+            tail: query.tail,
+            since: (request.since_ms > 0).then_some(Timestamp(request.since_ms)),
+        };
+        let mut reader = Reader::open(path, range)?;
+        if range.tail.is_some() && !request.follow {
+            reader.close();
+        }
+        let tail = query
+            .tail
+            .map(|lines| lines.saturating_sub(reader.tail_lines()).min(log_search::TAIL_MAX));
+        let filter = query.filter.clone();
+        Ok((Self { reader, filter }, LogQuery { tail, ..query }))
     }
-    Ok(reader)
-}
 
-fn unreadable(error: &std::io::Error) -> ApiError {
-    ApiError::internal("log", format!("failed to read: {error}"))
+    /// Returns the next selected records, or `None` at the end. Blocks.
+    fn read(&mut self) -> io::Result<Option<Vec<Record>>> {
+        let mut batch = Vec::new();
+        let mut records = 0;
+        let mut bytes = 0;
+        while records < BATCH
+            && bytes < BATCH_BYTES
+            && let Some(mut record) = self.reader.next_record()?
+        {
+            records += 1;
+            bytes += record.text.len();
+            // The next part may not be selected.
+            record.is_partial &= self.filter.is_empty();
+            batch.extend(self.filter.matches(&record.text).then_some(record));
+        }
+        Ok((records > 0).then_some(batch))
+    }
 }
 
 /// Sends log records until no more can arrive.
@@ -115,42 +156,23 @@ struct Follower {
 }
 
 impl Follower {
-    /// Creates the follower of a log that no longer grows.
-    fn new(
-        service: &NodeService,
-        request: &LogsRequest,
-        replica: String,
-        sender: mpsc::Sender<Result<LogRecord, Status>>,
-    ) -> Self {
-        Self {
-            is_active: Box::new(|| false),
-            namespace: request.namespace.clone(),
-            replica,
-            node: service.node.clone(),
-            until_ns: (request.until_ms > 0).then(|| request.until_ms.saturating_mul(1_000_000)),
-            follow: request.follow,
-            clock: service.shared.clock.clone(),
-            sender,
-            shutdown: service.shutdown.clone(),
-        }
-    }
-
-    async fn run(self, mut reader: Reader) {
+    async fn run(self, mut files: Files) {
         let mut interval = FIRST_INTERVAL;
         loop {
             // Check before reading, so that everything written before the exit is still read.
             let is_active = self.follow && (self.is_active)() && !self.has_passed_until();
             let batch;
-            (reader, batch) = match blocking_in_turn("logs", &self.namespace, move || read(reader)).await {
-                Ok(read) => read,
+            (batch, files) = blocking_in_turn("logs", &self.namespace, move || (files.read(), files)).await;
+            let batch = match batch {
+                Ok(batch) => batch,
                 Err(error) => {
                     // The client may have disconnected.
-                    let _ = self.sender.send(Err(from_error(&error))).await;
+                    let _ = self.sender.send(Err(from_error(&unreadable(&error)))).await;
                     return;
                 }
             };
-            let is_end = batch.is_empty();
-            for record in batch {
+            let is_end = batch.is_none();
+            for record in batch.into_iter().flatten() {
                 if !self.send(record).await {
                     return;
                 }
@@ -203,19 +225,6 @@ impl Follower {
     }
 }
 
-fn read(mut reader: Reader) -> Result<(Reader, Vec<Record>), ApiError> {
-    let mut batch = Vec::new();
-    let mut bytes = 0;
-    while batch.len() < BATCH && bytes < BATCH_BYTES {
-        let Some(record) = reader.next_record().map_err(|error| unreadable(&error))? else {
-            break;
-        };
-        bytes += record.text.len();
-        batch.push(record);
-    }
-    Ok((reader, batch))
-}
-
 fn nanoseconds(time: &str) -> u64 {
     let time: Option<jiff::Timestamp> = time.parse().ok();
     time.and_then(|time| u64::try_from(time.as_nanosecond()).ok())
@@ -237,6 +246,7 @@ mod tests {
         let line = format!("time stdout F {}\n", "a".repeat(super::BATCH_BYTES / 4));
         std::fs::write(&path, line.repeat(5)).unwrap();
         let reader = super::Reader::open(&path, super::Range::default()).unwrap();
-        assert_eq!(super::read(reader).unwrap().1.len(), 4);
+        let filter = super::LineFilter::default();
+        assert_eq!(super::Files { reader, filter }.read().unwrap().unwrap().len(), 4);
     }
 }

@@ -14,6 +14,7 @@ mod engine;
 mod exec;
 mod image_users;
 pub(crate) mod local;
+mod log_search;
 mod logs;
 pub(crate) mod names;
 mod pool_overlaps;
@@ -32,17 +33,18 @@ use gantry_model::spec::Resources;
 use gantry_model::{ApiError, ImageReference, ReplicaId, Timestamp};
 use gantry_proto::api::{
     Chunk, Empty, ExecInput, ExecOutput, ExportImageRequest, ImageInfo, ImportImageChunk, ImportImageReply, LogRecord,
-    LogsRequest, MeasuredNode, MemberReport, PortForwardInput, PortForwardOutput, RemoveImageReply, RemoveImageRequest,
+    LogsRequest, MeasuredNode, MemberReport, PortForwardInput, PortForwardOutput, PurgeLogsReply, RemoveImageReply,
+    RemoveImageRequest,
 };
 use gantry_proto::internal::node_agent_server::NodeAgent;
 use gantry_proto::internal::{
     AnnounceStopReply, AnnounceStopRequest, BackUpVolumeReply, BackUpVolumeRequest, CancelBackupRequest,
     CheckBackupsRequest, CheckIsolationReply, CountClientsReply, CountClientsRequest, DescribeMoveReply,
-    DescribeMoveRequest, FetchManifestRequest, FreezeVolumesRequest, GetBlobRequest, HashBlobReply, ListTagsReply,
-    MakeDeltaReply, MakeDeltaRequest, MulticastUse, MulticastUseRequest, PeakUsage, PeakUsageRequest, PinImageRequest,
-    PrepareRestoreRequest, PullVolumeRequest, PutManifestRequest, ReadMetricReply, ReadMetricRequest,
-    RenameVolumeRequest, ResolveTagReply, RetainBlobRequest, SnapshotList, UploadPiece, UploadReply, UploadRequest,
-    UsageQuery, UsageSums, VolumeRepository,
+    DescribeMoveRequest, FetchManifestRequest, FreezeVolumesRequest, GetBlobRequest, HashBlobReply, HealthSigns,
+    ListTagsReply, MakeDeltaReply, MakeDeltaRequest, MulticastUse, MulticastUseRequest, PeakUsage, PeakUsageRequest,
+    PinImageRequest, PrepareRestoreRequest, PullVolumeRequest, PutManifestRequest, ReadMetricReply, ReadMetricRequest,
+    RenameVolumeRequest, RequestSums, ResolveTagReply, RetainBlobRequest, SearchLogsRequest, SnapshotList, UploadPiece,
+    UploadReply, UploadRequest, UsageQuery, UsageSums, VolumeRepository,
 };
 use gantry_rpc::keyed_limiter::KeyedLimiter;
 use gantry_rpc::require;
@@ -96,6 +98,8 @@ pub(crate) struct NodeService {
     pub(crate) readers: TransferLimiter,
     /// Limits the forwarded connections.
     pub(crate) forwarded: Arc<KeyedLimiter>,
+    /// Limits the searches in logs.
+    pub(crate) searches: Arc<KeyedLimiter>,
     /// Limits the copies into and out of replicas.
     pub(crate) copies: Arc<KeyedLimiter>,
     pub(crate) execs: exec::instances::Instances,
@@ -121,6 +125,8 @@ pub(crate) struct Target {
     pub(crate) containers: Containers,
     /// `None` for a standalone container.
     pub(crate) namespace: Option<gantry_model::Name>,
+    /// Where the history finds its log; `None` for a standalone container.
+    pub(crate) log: Option<gantry_history::LogDirectory>,
     /// PID of its init process, while running.
     pub(crate) pid: Option<u32>,
     /// Whether a user has frozen it.
@@ -173,6 +179,7 @@ impl NodeService {
             is_paused: record.lifecycle.machine().is_paused(),
             containers: self.standalone.clone(),
             namespace: None,
+            log: None,
             pid: record.lifecycle.state.pid,
             resources: record.spec.resources.clone(),
             is_active: Box::new(move || {
@@ -196,6 +203,7 @@ impl NodeService {
             name: named.map_or_else(|| record.item.name(), |name| format!("{}/{name}", record.item.name())),
             containers: self.containers.clone(),
             namespace: Some(record.item.namespace.clone()),
+            log: Some(self.shared.disk.log_directory(&record.item, &found.name)),
             // The record has only that of the first container, which is in the same network namespace.
             pid: record.machine.observed().pid.map(std::num::NonZeroU32::get),
             resources: found.resources.clone(),
@@ -357,6 +365,7 @@ fn parse_reference(text: &str) -> Result<ImageReference, ApiError> {
 #[tonic::async_trait]
 impl NodeAgent for NodeService {
     type LogsStream = ResponseStream<LogRecord>;
+    type SearchLogsStream = ResponseStream<LogRecord>;
     type ExecStream = ResponseStream<ExecOutput>;
     type PortForwardStream = ResponseStream<PortForwardOutput>;
     type GetBlobStream = ResponseStream<Chunk>;
@@ -367,6 +376,16 @@ impl NodeAgent for NodeService {
     async fn logs(&self, request: Request<LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
         authorize(&request, &[Role::Server])?;
         respond(logs::open(self, request.into_inner()).await)
+    }
+
+    async fn search_logs(&self, request: Request<SearchLogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
+        authorize(&request, &[Role::Server])?;
+        respond(log_search::open(self, request.into_inner()).await)
+    }
+
+    async fn purge_logs(&self, request: Request<SearchLogsRequest>) -> Result<Response<PurgeLogsReply>, Status> {
+        authorize(&request, &[Role::Server])?;
+        respond(log_search::purge(self, request.into_inner()).await)
     }
 
     async fn exec(&self, request: Request<Streaming<ExecInput>>) -> Result<Response<Self::ExecStream>, Status> {
@@ -540,7 +559,17 @@ impl NodeAgent for NodeService {
 
     async fn sum_usage(&self, request: Request<UsageQuery>) -> Result<Response<UsageSums>, Status> {
         authorize(&request, &[Role::Server])?;
-        respond(self.usage.sum(request.get_ref()))
+        respond(self.usage.sum(request.into_inner()).await)
+    }
+
+    async fn sum_requests(&self, request: Request<UsageQuery>) -> Result<Response<RequestSums>, Status> {
+        authorize(&request, &[Role::Server])?;
+        respond(self.usage.sum_requests(request.into_inner()).await)
+    }
+
+    async fn get_health_signs(&self, request: Request<Empty>) -> Result<Response<HealthSigns>, Status> {
+        authorize(&request, &[Role::Server])?;
+        Ok(Response::new(self.usage.health_signs()))
     }
 
     async fn get_current_usage(&self, request: Request<Empty>) -> Result<Response<MeasuredNode>, Status> {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use gantry_daemon::ProcessError;
 use gantry_dialer::AddressPolicy;
 use gantry_ingress::process::Handle;
-use gantry_ingress::{Report, ResponseCounts, SnapshotDelta, with_source};
+use gantry_ingress::{Report, SnapshotDelta, TakenRequests, with_source};
 use gantry_model::ServiceId;
 use gantry_model::demand::Flow;
 use gantry_model::trial::Evidence;
@@ -270,12 +270,12 @@ impl NodeIngress {
         report
     }
 
-    /// Returns the responses since the previous call, or `None` if the process does not respond.
-    pub async fn take_responses(&self) -> Option<ResponseCounts> {
+    /// Returns the requests since the previous call, or `None` if the process does not respond.
+    pub async fn take_requests(&self) -> Option<TakenRequests> {
         let process = self.state.lock().await.process.clone();
         match process {
-            Some(process) => process.take_responses().await.ok(),
-            None => Some(ResponseCounts::new()),
+            Some(process) => process.take_requests().await.ok(),
+            None => Some(TakenRequests::new()),
         }
     }
 }
@@ -342,7 +342,7 @@ impl State {
             // That agent may have been killed before it did this.
             spec.limit(&process).await;
             // The responses since the previous agent stopped would appear as one burst.
-            drop(process.take_responses().await);
+            drop(process.take_requests().await);
             self.process = Some(Arc::new(process));
         }
     }

@@ -98,6 +98,8 @@ pub struct NodeDynamicInfo {
     pub volume_backups: BTreeMap<String, Timestamp>,
     /// The approximate sizes of the volumes.
     pub volume_sizes: BTreeMap<String, ByteSize>,
+    /// Their sizes as last measured. The leader does not get them.
+    pub measured_sizes: BTreeMap<String, ByteSize>,
     /// The copies of volumes, by their names.
     pub copies: BTreeMap<String, VolumeCopy>,
     /// The latest copies that were removed early because of disk pressure.

@@ -121,6 +121,9 @@ impl Monitor {
             let Some(shortage) = tracker.take_due(resource.eviction_delay(self.config), now) else {
                 continue;
             };
+            if self.delete_history(resource, shortage.missing).await {
+                return;
+            }
             let candidates = self.candidates(resource).await;
             let Some(victim) = policy::victim(&candidates, shortage) else {
                 continue;
@@ -137,6 +140,16 @@ impl Monitor {
             self.trackers.entry(resource).or_default().held_until = now.after(self.config.transition_period);
             return;
         }
+    }
+
+    /// Returns whether deleting history has freed any of a resource. That comes before any eviction.
+    async fn delete_history(&self, resource: Resource, missing: u64) -> bool {
+        let wanted = match resource {
+            Resource::DiskSpace => ByteSize(missing),
+            Resource::Inodes => ByteSize(missing.saturating_mul(gantry_history::FILE_BYTES.0)),
+            Resource::Memory | Resource::Pids => return false,
+        };
+        self.shared.on_disk(move |disk| disk.history.reclaim(wanted)).await.0 > 0
     }
 
     async fn candidates(&self, resource: Resource) -> Vec<Candidate> {

@@ -88,7 +88,7 @@ pub(super) struct Reading {
 /// How far a resource is below its threshold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Shortage {
-    missing: u64,
+    pub(super) missing: u64,
     threshold: u64,
 }
 

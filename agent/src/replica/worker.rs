@@ -96,6 +96,8 @@ pub(crate) struct Worker {
     prepare_lock: Arc<Mutex<()>>,
     /// The task that runs each container's hooks.
     hook_tasks: BTreeMap<usize, AbortHandle>,
+    /// When the stop of each container's attempt began.
+    stop_starts: BTreeMap<usize, (Attempt, Timestamp)>,
     /// The task that fetches each container's new image.
     image_tasks: BTreeMap<usize, AbortHandle>,
     /// The timer of the next report about the images that each container waits for.
@@ -216,6 +218,7 @@ impl Worker {
             launches: BTreeMap::new(),
             prepare_lock: Arc::default(),
             hook_tasks: BTreeMap::new(),
+            stop_starts: BTreeMap::new(),
             image_tasks: BTreeMap::new(),
             progress_timers: BTreeMap::new(),
             oom_tasks: BTreeMap::new(),
@@ -650,6 +653,7 @@ impl Worker {
     }
 
     fn operate(&mut self, index: usize, attempt: Attempt, operation: Operation) {
+        self.report_late_kill(index, attempt, &operation);
         let (container, id) = self.record.container(index);
         let image = self.record.images.get(&index).cloned().unwrap_or_default();
         let process = Process {

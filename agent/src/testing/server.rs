@@ -343,6 +343,13 @@ impl Session for Server {
         Err(Status::unimplemented("this server renders no pods"))
     }
 
+    async fn get_revisions(
+        &self,
+        _: Request<gantry_proto::internal::RevisionsRequest>,
+    ) -> Result<Response<gantry_proto::internal::RevisionsReply>, Status> {
+        Ok(Response::new(Default::default()))
+    }
+
     async fn list_attachable_networks(
         &self,
         _: Request<gantry_proto::api::Empty>,

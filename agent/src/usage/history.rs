@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, VecDeque};
 use gantry_model::{DurationMs, Timestamp};
 use gantry_proto::internal::{UsageQuery, UsageSums};
 
-/// The memory limit of a history in points: 4 MiB, or an hour of about 650 replicas.
-const POINTS_MAX: usize = 1 << 18;
+/// The memory limit of a history: an hour of the resources of about 650 replicas, or of the requests of 220 busy services.
+const BYTES_MAX: usize = 7 << 20;
 
 /// A series grows by this many points, because doubling would waste a third of its memory.
 const GROWTH_POINTS: usize = 16;
@@ -23,11 +23,8 @@ const SLACK_TICKS: u32 = 4;
 /// A smaller difference between the clocks of a server and the agent is attributed to the network.
 const SKEW_IGNORED_MS: u64 = 500;
 
-/// The values of one series in one interval.
-pub(super) type Values = [u32; 3];
-
-/// A set of series. An interval is identified by its tick: its end divided by the step.
-pub(super) struct History<K> {
+/// A set of series with `N` values per interval. An interval is identified by its tick: its end divided by the step.
+pub(super) struct History<K, const N: usize> {
     step: DurationMs,
     ticks_max: u32,
     points_max: usize,
@@ -35,17 +32,17 @@ pub(super) struct History<K> {
     /// The last complete interval.
     newest: u32,
     /// In order of tick.
-    series: BTreeMap<K, VecDeque<(u32, Values)>>,
+    series: BTreeMap<K, VecDeque<(u32, [u32; N])>>,
 }
 
-impl<K: Ord + Clone> History<K> {
+impl<K: Ord + Clone, const N: usize> History<K, N> {
     /// Creates a history that begins with the first interval that ends after `start`.
     pub(super) fn new(step: DurationMs, span: DurationMs, start: Timestamp) -> Self {
         let newest = narrow(start.millis() / step.0);
         Self {
             step,
             ticks_max: narrow(span.0 / step.0) + SLACK_TICKS,
-            points_max: POINTS_MAX,
+            points_max: BYTES_MAX / size_of::<(u32, [u32; N])>(),
             oldest: newest.saturating_add(1),
             newest,
             series: BTreeMap::new(),
@@ -53,7 +50,7 @@ impl<K: Ord + Clone> History<K> {
     }
 
     /// Adds the values that were measured until `end` to the interval that contains it. `end` must not decrease.
-    pub(super) fn record(&mut self, end: Timestamp, rows: impl Iterator<Item = (K, Values)>) {
+    pub(super) fn record(&mut self, end: Timestamp, rows: impl Iterator<Item = (K, [u32; N])>) {
         let tick = narrow(end.millis().div_ceil(self.step.0));
         for (key, values) in rows {
             let points = self.series.entry(key).or_default();
@@ -102,9 +99,18 @@ impl<K: Ord + Clone> History<K> {
         };
         let first = narrow(own_first_ms / self.step.0);
         let ticks = first.max(self.oldest)..first.saturating_add(query.count).min(self.newest.saturating_add(1));
-        let mut sums = vec![[0_u64; 3]; ticks.len()];
+        let width = width_of(query).min(N);
+        let mut sums = vec![vec![0_u64; width]; ticks.len()];
         let selected = self.series.iter().filter(|(key, _)| is_selected(key));
-        for (tick, values) in selected.flat_map(|(_, points)| points) {
+        // Earlier intervals may have a part of a deleted namespace with the same name.
+        let since_ms = query
+            .namespace_since_ms
+            .saturating_add(own_first_ms)
+            .saturating_sub(first_ms);
+        let points = selected.flat_map(|(_, points)| points);
+        for (tick, values) in
+            points.filter(|(tick, _)| u64::from(*tick) * self.step.0 >= since_ms.saturating_add(self.step.0))
+        {
             let index = tick.checked_sub(ticks.start);
             let totals = index.and_then(|index| sums.get_mut(index as usize));
             for (total, value) in totals.into_iter().flatten().zip(values) {
@@ -113,15 +119,17 @@ impl<K: Ord + Clone> History<K> {
         }
         UsageSums {
             first: (ticks.start - first).min(query.count),
-            values: sums.into_flattened(),
+            values: sums.concat(),
+            width: narrow(width as u64),
+            unmeasured: Vec::new(),
         }
     }
 
     /// Returns the sums of the values of a series in the last `period`.
-    pub(super) fn recent_totals(&self, key: &K, period: DurationMs) -> Values {
+    pub(super) fn recent_totals(&self, key: &K, period: DurationMs) -> [u32; N] {
         let before = self.newest.saturating_sub(narrow(period.0 / self.step.0));
         let points = self.series.get(key).into_iter().flatten().rev();
-        let mut totals = Values::default();
+        let mut totals = [0_u32; N];
         for (_, values) in points.take_while(|(tick, _)| *tick > before) {
             for (total, value) in totals.iter_mut().zip(values) {
                 *total = total.saturating_add(*value);
@@ -131,18 +139,23 @@ impl<K: Ord + Clone> History<K> {
     }
 
     /// Iterates over the series, each with the ticks and values of its intervals.
-    pub(super) fn series(&self) -> impl Iterator<Item = (&K, &VecDeque<(u32, Values)>)> {
+    pub(super) fn series(&self) -> impl Iterator<Item = (&K, &VecDeque<(u32, [u32; N])>)> {
         self.series.iter()
     }
 
     /// Returns the values of the last complete interval, or `None` if there is none yet.
-    pub(super) fn latest(&self) -> Option<Vec<(K, Values)>> {
+    pub(super) fn latest(&self) -> Option<Vec<(K, [u32; N])>> {
         let rows = self.series.iter().filter_map(|(key, points)| {
             let (tick, values) = points.back()?;
             (*tick == self.newest).then(|| (key.clone(), *values))
         });
         (self.oldest <= self.newest).then(|| rows.collect())
     }
+}
+
+/// Returns the number of values per interval that a server knows. One of 0.1.0 does not state it.
+pub(super) fn width_of(query: &UsageQuery) -> usize {
+    query.width.max(3) as usize
 }
 
 fn narrow(ticks: u64) -> u32 {
@@ -156,17 +169,17 @@ mod tests {
     use super::*;
 
     /// Returns a history of a minute in steps of 10 s, whose first interval ends at 1010 s.
-    fn history() -> History<&'static str> {
+    fn history() -> History<&'static str, 3> {
         History::new(DurationMs::secs(10), DurationMs::secs(60), Timestamp(1_003_000))
     }
 
-    fn record(history: &mut History<&'static str>, end_s: u64, rows: &[(&'static str, u32)]) {
+    fn record(history: &mut History<&'static str, 3>, end_s: u64, rows: &[(&'static str, u32)]) {
         let rows = rows.iter().map(|(key, value)| (*key, [*value, 0, 1]));
         history.record(Timestamp(end_s * 1000), rows);
     }
 
     /// Returns the index of the first measured interval and the first value of each, for a server whose clock is `ahead_ms` ahead.
-    fn sum(history: &History<&'static str>, (first_s, count): (u64, u32), ahead_ms: u64) -> (u32, Vec<u64>) {
+    fn sum(history: &History<&'static str, 3>, (first_s, count): (u64, u32), ahead_ms: u64) -> (u32, Vec<u64>) {
         let query = UsageQuery {
             axis: Some(UsageAxis {
                 first_ms: first_s * 1000,

@@ -1,4 +1,5 @@
-//! Measures what replicas use and what the ingress serves, keeps the last hour in memory, and answers the queries of servers.
+//! Measures what replicas use and what the ingress serves, and answers the queries of servers. The last hour is in memory, and
+//! everything goes to the node's history by the minute.
 //!
 //! **Invariant:** nothing is sent without a query, except the samples of services that are autoscaled, sleep or are on trial, and what the [reporter] selects.
 //! Out of scope: standalone containers, which belong to no namespace.
@@ -8,27 +9,38 @@ mod connections;
 mod demand;
 mod history;
 mod reporter;
+mod resources;
+mod revisions;
 mod sampler;
+mod spaces;
 mod statistics;
+mod stored;
 mod supply;
 mod trials;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use gantry_model::assignment::FrontendAssignment;
+use gantry_history::usage::{Kind, MINUTE, NODE, Series, UsageLog};
+use gantry_ingress::TakenRequests;
+use gantry_model::assignment::{FrontendAssignment, ReplicaAssignment};
+use gantry_model::requests::{ErrorRise, REQUEST_VALUES, RequestCounts};
 use gantry_model::trial::{RECENT_PERIOD, TrafficCount};
 use gantry_model::{ApiError, DurationMs, Name, ReplicaId, Timestamp};
 use gantry_proto::api::{MeasuredNode, MeasuredService};
-use gantry_proto::internal::{PeakUsage, UsageQuery, UsageSums};
+use gantry_proto::internal::{HealthSigns, PeakUsage, RequestSums, UsageQuery, UsageSums};
+use gantry_rpc::ServerPool;
 
 use crate::drivers::containers::Containers;
-use crate::host::blocking;
+use crate::host::{blocking, blocking_in_turn};
 use crate::node::cluster_view::ReplicaKey;
 use crate::node::context::Shared;
-use history::{History, Values};
+use history::History;
 use reporter::Reporter;
+use resources::{RESOURCE_VALUES, Sample};
+use revisions::Revisions;
 use sampler::Sampler;
+use spaces::Spaces;
 use supply::CpuCounters;
 
 /// The resolution and the length of the histories, as `usage.proto` states them.
@@ -45,23 +57,31 @@ const REPORT_CHECK_INTERVAL: DurationMs = DurationMs::secs(2);
 /// Maximum number of services in the current usage, as `usage.proto` states it.
 const SERVICES_MAX: usize = 128;
 
+/// Maximum number of intervals in a query of the stored history: a day by the minute, and some to spare.
+const INTERVALS_MAX: u32 = 1500;
+
+/// Maximum number of failing frontends in a reply.
+const FAILING_MAX: usize = 200;
+
 /// The usage history of the node.
 pub(crate) struct Recorder {
     shared: Arc<Shared>,
     containers: Containers,
     histories: Mutex<Histories>,
     reporter: Mutex<Reporter>,
+    spaces: Mutex<Spaces>,
+    servers: ServerPool,
 }
 
 /// The values are those of `UsageSums`. The keys of traffic are `NAMESPACE/FRONTEND`.
 struct Histories {
-    resources: History<ReplicaKey>,
-    traffic: History<String>,
-    fine_traffic: History<String>,
+    resources: History<ReplicaKey, RESOURCE_VALUES>,
+    traffic: History<String, REQUEST_VALUES>,
+    fine_traffic: History<String, REQUEST_VALUES>,
 }
 
 impl Recorder {
-    pub(crate) fn new(shared: Arc<Shared>, containers: Containers) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, containers: Containers, servers: ServerPool) -> Self {
         let now = shared.clock.now();
         let histories = Histories {
             // The first sample only provides the CPU times that the second is compared with.
@@ -74,6 +94,8 @@ impl Recorder {
             containers,
             histories: Mutex::new(histories),
             reporter: Mutex::default(),
+            spaces: Mutex::default(),
+            servers,
         }
     }
 
@@ -86,6 +108,7 @@ impl Recorder {
             trials::report(&self.shared, |frontend| self.recent_requests(frontend)),
             self.record_resources(),
             self.record_traffic(),
+            self.record_spaces(),
             self.report()
         );
     }
@@ -122,7 +145,7 @@ impl Recorder {
         let mut last = self.shared.clock.now();
         loop {
             let ends = self.next_intervals(last, STEP).await;
-            let rows;
+            let mut rows;
             (sampler, rows) = match sampler.is_idle() {
                 true => (sampler, Vec::new()),
                 false => blocking(move || sampler.sample()).await,
@@ -131,38 +154,115 @@ impl Recorder {
             counters = self.cpu_counters().await;
             self.reporter()
                 .record(counters.supply_since(earlier), &std::mem::take(&mut sampler.demand));
+            self.store_resources(&rows);
             let mut histories = self.histories();
             for end in ends {
-                histories.resources.record(end, rows.iter().cloned());
+                let row = |(replica, sample): &(Arc<ReplicaAssignment>, Sample)| {
+                    (ReplicaKey::of(replica), sample.values().map(narrow))
+                };
+                histories.resources.record(end, rows.iter().map(row));
+                rows.iter_mut().for_each(|(_, sample)| sample.restarts = 0);
                 last = end;
             }
         }
     }
 
+    fn store_resources(&self, rows: &[(Arc<ReplicaAssignment>, Sample)]) {
+        let usage = &self.shared.disk.history.usage;
+        let now = self.shared.clock.wall();
+        let node = Series {
+            namespace: NODE.to_string(),
+            ..Series::default()
+        };
+        usage.add(Kind::Samples, now, node, &[1]);
+        for (replica, sample) in rows {
+            let series = Series {
+                namespace: replica.namespace.to_string(),
+                name: replica.service_name.to_string(),
+                revision: replica.revision,
+                path: String::new(),
+            };
+            usage.add(Kind::Resources, now, series, &sample.values());
+        }
+    }
+
     async fn record_traffic(&self) {
+        let mut revisions = Revisions::new(self.servers.clone());
         let mut last = self.shared.clock.now();
         loop {
             let ends = self.next_intervals(last, FINE_STEP).await;
-            let Some(counts) = self.shared.ingress.take_responses().await else {
+            let Some(taken) = self.shared.ingress.take_requests().await else {
                 continue;
             };
-            let mut histories = self.histories();
-            let parts = ends.len() as u64;
-            for (part, end) in (0..).zip(ends) {
-                let rows = counts.iter().map(|(service, by_class)| {
-                    let totals = [by_class.iter().sum::<u64>(), by_class[3], by_class[4]];
-                    (service.clone(), totals.map(|total| share(total, part, parts)))
-                });
-                histories.fine_traffic.record(end, rows.clone());
-                histories.traffic.record(end, rows);
-                last = end;
+            last = ends.last().copied().unwrap_or(last);
+            self.remember_traffic(&taken, &ends);
+            let replicas = taken.values().flat_map(|requests| &requests.by_replica);
+            let replicas = Vec::from_iter(replicas.filter_map(|(replica, _)| *replica));
+            revisions.learn(&self.shared, replicas).await;
+            self.store_traffic(taken, &revisions);
+        }
+    }
+
+    /// Spreads the requests over the intervals that end at `ends`.
+    fn remember_traffic(&self, taken: &TakenRequests, ends: &[Timestamp]) {
+        let mut histories = self.histories();
+        for (part, end) in (0..).zip(ends) {
+            let rows = taken.iter().map(|(service, requests)| {
+                let mut total = RequestCounts::default();
+                requests.by_replica.iter().for_each(|(_, counts)| total.add(counts));
+                (
+                    service.clone(),
+                    total.to_values().map(|value| share(value, part, ends.len() as u64)),
+                )
+            });
+            histories.fine_traffic.record(*end, rows.clone());
+            histories.traffic.record(*end, rows);
+        }
+    }
+
+    fn store_traffic(&self, taken: TakenRequests, revisions: &Revisions) {
+        let usage = &self.shared.disk.history.usage;
+        let now = self.shared.clock.wall();
+        for (frontend, requests) in taken {
+            // The namespace becomes the name of a directory, and the ingress is exposed to the internet.
+            let Some((namespace, name)) = frontend
+                .split_once('/')
+                .filter(|(namespace, _)| Name::new(*namespace).is_ok())
+            else {
+                continue;
+            };
+            let series = |revision: u32, path: String| Series {
+                namespace: namespace.to_string(),
+                name: name.to_string(),
+                revision,
+                path,
+            };
+            for (replica, counts) in requests.by_replica {
+                usage.add(
+                    Kind::Requests,
+                    now,
+                    series(revisions.of(replica), String::new()),
+                    &counts.to_values(),
+                );
             }
+            for (path, counts) in requests.by_path {
+                usage.add(Kind::Paths, now, series(0, path), &counts.to_values());
+            }
+        }
+    }
+
+    async fn record_spaces(&self) {
+        loop {
+            let shared = Arc::clone(&self.shared);
+            let measured = blocking(move || spaces::measure(&shared)).await;
+            self.spaces().record(self.shared.clock.now(), measured);
+            tokio::time::sleep(spaces::INTERVAL.to_std()).await;
         }
     }
 
     fn recent_requests(&self, frontend: &FrontendAssignment) -> TrafficCount {
         let key = format!("{}/{}", frontend.namespace, frontend.name);
-        let [total, _client_errors, failed] = self.histories().fine_traffic.recent_totals(&key, RECENT_PERIOD);
+        let [total, _client_errors, failed, ..] = self.histories().fine_traffic.recent_totals(&key, RECENT_PERIOD);
         TrafficCount { total, failed }
     }
 
@@ -176,14 +276,45 @@ impl Recorder {
     }
 
     /// Sums the series that a query selects. The server has authorized it for its namespace.
-    pub(crate) fn sum(&self, query: &UsageQuery) -> Result<UsageSums, ApiError> {
+    pub(crate) async fn sum(&self, query: UsageQuery) -> Result<UsageSums, ApiError> {
+        match u64::from(query.axis.unwrap_or_default().step_ms) < MINUTE.0 {
+            true => self.sum_recent(&query),
+            false => self.query_stored(query, stored::sum).await,
+        }
+    }
+
+    /// Like [`Self::sum`], for the totals of the requests by revision and by path.
+    pub(crate) async fn sum_requests(&self, query: UsageQuery) -> Result<RequestSums, ApiError> {
+        self.query_stored(query, stored::sum_requests).await
+    }
+
+    async fn query_stored<T: Send + 'static>(
+        &self,
+        query: UsageQuery,
+        answer: fn(&UsageLog, &UsageQuery) -> std::io::Result<T>,
+    ) -> Result<T, ApiError> {
+        let step_ms = u64::from(query.axis.unwrap_or_default().step_ms);
+        if step_ms == 0 || !step_ms.is_multiple_of(MINUTE.0) || query.count > INTERVALS_MAX || !query.replica.is_empty()
+        {
+            return Err(ApiError::invalid(
+                "usage query",
+                "asks for more detail than the agent stores",
+            ));
+        }
+        let shared = Arc::clone(&self.shared);
+        let namespace = query.namespace.clone();
+        let answered = blocking_in_turn("usage", &namespace, move || answer(&shared.disk.history.usage, &query)).await;
+        answered.map_err(|error| ApiError::internal("usage history", format!("failed to read: {error}")))
+    }
+
+    fn sum_recent(&self, query: &UsageQuery) -> Result<UsageSums, ApiError> {
         let invalid = |reason: &str| ApiError::invalid("usage query", reason);
         let replica = Some(&query.replica).filter(|id| !id.is_empty());
         let replica = replica.map(|id| id.parse::<ReplicaId>()).transpose();
         let replica = replica.map_err(|_| invalid("has an invalid replica id"))?;
+        let names = stored::names_of(query);
         let is_named = |namespace: &str, name: &str| {
-            (query.namespace.is_empty() || query.namespace == namespace)
-                && (query.names.is_empty() || query.names.iter().any(|wanted| wanted == name))
+            (query.namespace.is_empty() || query.namespace == namespace) && names.includes(name)
         };
         let is_replica = |key: &ReplicaKey| {
             is_named(key.namespace.as_str(), key.service.as_str()) && replica.is_none_or(|id| id == key.id)
@@ -203,6 +334,20 @@ impl Recorder {
         }
     }
 
+    /// Returns what may be a problem.
+    pub(crate) fn health_signs(&self) -> HealthSigns {
+        let spaces = self.spaces().warnings(self.shared.clock.now());
+        let traffic = &self.histories().traffic;
+        let failing = traffic.series().map(|(frontend, _)| frontend).filter(|frontend| {
+            let [_requests, _client_errors, server_errors, ..] = traffic.recent_totals(frontend, ErrorRise::RECENT_MAX);
+            server_errors > 0
+        });
+        HealthSigns {
+            failing_frontends: failing.take(FAILING_MAX).cloned().collect(),
+            spaces,
+        }
+    }
+
     /// Returns the usage in the latest interval.
     pub(crate) fn current(&self) -> MeasuredNode {
         match self.histories().resources.latest() {
@@ -219,6 +364,10 @@ impl Recorder {
         statistics::summarize(&self.histories().resources, namespace)
     }
 
+    fn spaces(&self) -> MutexGuard<'_, Spaces> {
+        self.spaces.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn histories(&self) -> MutexGuard<'_, Histories> {
         self.histories.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -226,12 +375,16 @@ impl Recorder {
 
 /// Returns one of `parts` nearly equal parts whose sum is `total`.
 fn share(total: u64, part: u64, parts: u64) -> u32 {
-    u32::try_from(total / parts + u64::from(part < total % parts)).unwrap_or(u32::MAX)
+    narrow(total / parts + u64::from(part < total % parts))
 }
 
-fn by_service(rows: Vec<(ReplicaKey, Values)>) -> MeasuredNode {
+fn narrow(value: u64) -> u32 {
+    u32::try_from(value).unwrap_or(u32::MAX)
+}
+
+fn by_service(rows: Vec<(ReplicaKey, [u32; RESOURCE_VALUES])>) -> MeasuredNode {
     let mut services: BTreeMap<(Name, Name), MeasuredService> = BTreeMap::new();
-    for (key, [cpu_millis, memory_kib, replicas]) in rows {
+    for (key, [cpu_millis, memory_kib, replicas, ..]) in rows {
         let service = services.entry((key.namespace, key.service)).or_default();
         service.replicas += replicas;
         service.cpu_millis += u64::from(cpu_millis);
@@ -270,7 +423,7 @@ mod tests {
                 service: Name::new(format!("s{}", index / 2)).unwrap(),
                 id: ReplicaId(index.into()),
             };
-            (key, [10, index, 1])
+            (key, [10, index, 1, 0, 0, 0])
         };
         let node = by_service((0..400).map(row).collect());
         assert_eq!((node.cpu_millis, node.services.len()), (4000, SERVICES_MAX));

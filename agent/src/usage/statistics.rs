@@ -6,7 +6,8 @@ use gantry_model::Name;
 use gantry_proto::internal::{PeakUsage, ServicePeak};
 
 use super::STEP;
-use super::history::{History, Values};
+use super::history::History;
+use super::resources::RESOURCE_VALUES;
 use crate::node::cluster_view::ReplicaKey;
 
 /// Maximum number of services in a reply. With the longest names, it stays below the 128 KiB that a server accepts.
@@ -16,8 +17,8 @@ const SERVICES_MAX: usize = 360;
 const CPU_PERCENTILE: usize = 90;
 
 /// Returns the statistics of the services in a namespace, or in all if it is empty.
-pub(super) fn summarize(history: &History<ReplicaKey>, namespace: &str) -> PeakUsage {
-    let mut by_service: BTreeMap<(&Name, &Name), Vec<(u32, Values)>> = BTreeMap::new();
+pub(super) fn summarize(history: &History<ReplicaKey, RESOURCE_VALUES>, namespace: &str) -> PeakUsage {
+    let mut by_service: BTreeMap<(&Name, &Name), Vec<(u32, [u32; RESOURCE_VALUES])>> = BTreeMap::new();
     for (key, points) in history.series() {
         if namespace.is_empty() || key.namespace.as_str() == namespace {
             by_service
@@ -28,16 +29,16 @@ pub(super) fn summarize(history: &History<ReplicaKey>, namespace: &str) -> PeakU
     }
     let mut services = Vec::new();
     for ((namespace, name), mut points) in by_service {
-        points.sort_unstable_by_key(|(_, [cpu_millis, _, _])| *cpu_millis);
+        points.sort_unstable_by_key(|(_, [cpu_millis, ..])| *cpu_millis);
         let percentile = points.get(points.len() * CPU_PERCENTILE / 100);
         let ticks: BTreeSet<u32> = points.iter().map(|(tick, _)| *tick).collect();
         services.push(ServicePeak {
             namespace: namespace.to_string(),
             service: name.to_string(),
-            cpu_millis: percentile.map_or(0, |(_, [cpu_millis, _, _])| *cpu_millis),
+            cpu_millis: percentile.map_or(0, |(_, [cpu_millis, ..])| *cpu_millis),
             memory_kib: points
                 .iter()
-                .map(|(_, [_, memory_kib, _])| *memory_kib)
+                .map(|(_, [_, memory_kib, ..])| *memory_kib)
                 .max()
                 .unwrap_or(0),
             measured_ms: u32::try_from(ticks.len() as u64 * STEP.0).unwrap_or(u32::MAX),
@@ -66,11 +67,15 @@ mod tests {
     fn a_burst_counts_for_memory_but_not_for_cpu() {
         let mut history = History::new(STEP, DurationMs::secs(3600), Timestamp(0));
         for tick in 1..=20 {
-            let busy = if tick == 3 { [900, 700, 1] } else { [50, 100, 1] };
+            let busy = if tick == 3 {
+                [900, 700, 1, 0, 0, 0]
+            } else {
+                [50, 100, 1, 0, 0, 0]
+            };
             let rows = [
                 (key("shop", 1), busy),
-                (key("shop", 2), [20, 80, 1]),
-                (key("blog", 3), [999, 999, 1]),
+                (key("shop", 2), [20, 80, 1, 0, 0, 0]),
+                (key("blog", 3), [999, 999, 1, 0, 0, 0]),
             ];
             history.record(Timestamp(tick * STEP.0), rows.into_iter());
         }

@@ -230,7 +230,7 @@ impl Moves {
                 continue;
             }
             // Nothing writes to a retired copy, so it is measured only once.
-            let mut unchanging = self.reported_sizes();
+            let mut unchanging = self.known_sizes();
             unchanging.retain(|name, _| CopyKind::of(name) != CopyKind::Current);
             self.measure(unchanging).await;
             let pause = DurationMs(clock.now().since(start).0 * MEASURE_SHARE);
@@ -239,34 +239,48 @@ impl Moves {
     }
 
     pub(super) async fn measure_new_volumes(&self) {
-        self.measure(self.reported_sizes()).await;
+        self.measure(self.known_sizes()).await;
     }
 
-    fn reported_sizes(&self) -> BTreeMap<String, ByteSize> {
-        self.shared.dynamic_info.borrow().volume_sizes.clone()
+    /// Returns the last measurement of each volume that has a reported size.
+    fn known_sizes(&self) -> BTreeMap<String, ByteSize> {
+        let info = self.shared.dynamic_info.borrow();
+        let latest =
+            |(name, reported): (&String, &ByteSize)| (name.clone(), *info.measured_sizes.get(name).unwrap_or(reported));
+        info.volume_sizes.iter().map(latest).collect()
     }
 
     /// Measures the copies whose size is not `known`.
     async fn measure(&self, known: BTreeMap<String, ByteSize>) {
         let store = self.store.clone();
-        let reported = self.reported_sizes();
         let sizes = controlled(Control::default(), &self.shutdown, move |control: &Control| {
-            measure_copies(&store, &known, &reported, control)
+            measure_copies(&store, &known, control)
         })
         .await;
         self.shared.dynamic_info.send_if_modified(|info| {
-            let is_changed = info.volume_sizes != sizes;
-            info.volume_sizes = sizes;
-            is_changed
+            let reported = sizes_to_report(&sizes, &info.volume_sizes);
+            info.measured_sizes = sizes;
+            std::mem::replace(&mut info.volume_sizes, reported) != info.volume_sizes
         });
     }
 }
 
-/// Returns the sizes to report, without measuring those that are `known`. A size that has hardly changed stays as `reported`. Blocks.
+/// Returns the sizes to report. One that has hardly changed stays as `reported`.
+fn sizes_to_report(
+    measured: &BTreeMap<String, ByteSize>,
+    reported: &BTreeMap<String, ByteSize>,
+) -> BTreeMap<String, ByteSize> {
+    let stable = |(name, size): (&String, &ByteSize)| match reported.get(name) {
+        Some(old) if old.0.abs_diff(size.0) < CHANGE_MIN.0.max(old.0 / 10) => (name.clone(), *old),
+        Some(_) | None => (name.clone(), *size),
+    };
+    measured.iter().map(stable).collect()
+}
+
+/// Returns the sizes of the copies, without measuring those that are `known`. Blocks.
 fn measure_copies(
     store: &MoveStore,
     known: &BTreeMap<String, ByteSize>,
-    reported: &BTreeMap<String, ByteSize>,
     control: &Control,
 ) -> BTreeMap<String, ByteSize> {
     let mut names = store.names().unwrap_or_default();
@@ -287,10 +301,7 @@ fn measure_copies(
         else {
             continue;
         };
-        match reported.get(&name) {
-            Some(old) if old.0.abs_diff(size.0) < CHANGE_MIN.0.max(old.0 / 10) => sizes.insert(name, *old),
-            Some(_) | None => sizes.insert(name, size),
-        };
+        sizes.insert(name, size);
     }
     sizes
 }

@@ -53,6 +53,16 @@ export function formatClock(ms: Quantity): string {
   return new Date(Number(ms)).toLocaleTimeString(undefined, { hourCycle: "h23" });
 }
 
+/** The time of day if that is today, and otherwise the date and time. */
+export function formatMoment(ms: Quantity): string {
+  return new Date(Number(ms)).toDateString() === new Date().toDateString() ? formatClock(ms) : formatDateTime(ms);
+}
+
+/** `12.5 ms` or `1.2 s`, from milliseconds. */
+export function formatLatency(ms: number): string {
+  return ms < 1000 ? `${short.format(ms)} ms` : `${short.format(ms / 1000)} s`;
+}
+
 /** The local date and time, from milliseconds since the Unix epoch. */
 export function formatDateTime(ms: Quantity): string {
   return new Date(Number(ms)).toLocaleString(undefined, { dateStyle: "medium", timeStyle: "medium" });

@@ -18,6 +18,9 @@ export const paths = {
   revision: (namespace: string, service: string, to: number, from?: number): string =>
     withQuery(paths.service(namespace, service, "history"), { to: `${to}`, from: from?.toString() }),
   events: (namespace?: string, q?: string) => withQuery("/events", { namespace, q }),
+  logSearch: (namespace: string, service?: string, q?: string) => withQuery("/logs", { namespace, service, q }),
+  logContext: (namespace: string, replica: string, until: string) =>
+    withQuery("/logs", { namespace, service: replica, until }),
   replica: (namespace: string, service: string, id: string, tab?: string): string =>
     paths.service(namespace, service, `replicas/${encode(id)}${tab ? `/${tab}` : ""}`),
   deletedVolumes: () => "/volumes?state=deleted",

@@ -9,6 +9,7 @@ mod comparisons;
 pub mod confidential;
 pub mod current_call;
 mod dialer;
+pub mod history_start;
 mod instruments;
 mod isolation;
 pub mod issuers;
@@ -20,6 +21,7 @@ mod pending_tunnels;
 mod receivers;
 pub mod retries;
 mod signature_limiter;
+pub mod symptoms;
 mod task_statuses;
 pub mod term;
 pub mod watch_engine;
@@ -132,6 +134,8 @@ pub struct Components {
     pub signature_limiter: signature_limiter::SignatureLimiter,
     /// The comparisons of the servers' states.
     pub comparisons: Comparisons,
+    /// Locked while the nodes are asked, so that concurrent callers share the answers.
+    pub measured_symptoms: tokio::sync::Mutex<symptoms::MeasuredSymptoms>,
     /// The keys of the issuers of ID tokens.
     pub issuers: Issuers,
     /// Whether users may sign in with a device code.

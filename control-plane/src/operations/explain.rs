@@ -10,14 +10,14 @@ use gantry_model::explain::Filter;
 use gantry_model::object::{Availability, ConditionKind, Node, NodeStatus, Replica, Rollout, Service, Slot};
 use gantry_model::phase::Desired;
 use gantry_model::spec::Mode;
-use gantry_model::{ApiError, ErrorCode, NodeId, ReplicaId, Timestamp, plural};
+use gantry_model::{ApiError, ErrorCode, NodeId, ObjectRef, ReplicaId, Timestamp, plural};
 use gantry_proto::Convert;
 use gantry_proto::api::{ExplainReply, ExplainRequest, NodeVerdict, ReplicaReason};
 use gantry_reconcile::{Target, WatchStatus, converged, demand_of_new_slot, remaining, replica_name, request_for};
 use gantry_scheduler::{Headroom, NodeRemovalImpact, Request, SchedulerCache};
 use gantry_state::{Key, State};
 
-use super::{conditions, follow, machines, members, multicast, room};
+use super::{conditions, follow, health, machines, members, multicast, room};
 use crate::context::confidential::public_replica;
 use crate::context::lookup::{self, qualify};
 use crate::context::{Context, Cost};
@@ -37,10 +37,20 @@ pub async fn explain_for_client(context: &Context, request: ExplainRequest) -> R
     let mut reply = explain_via_leader(context, &request).await?;
     // This server asks the nodes, because a slow one would make the forwarded call time out.
     let state = context.raft.state();
-    if let Ok(Subject::Workload(target)) = find_subject(&state, &request)
-        && let Some(finding) = multicast::find(context, &state, target).await
-    {
-        finding.add_to(&mut reply);
+    let object = match find_subject(&state, &request) {
+        Ok(Subject::Workload(target)) => {
+            if let Some(finding) = multicast::find(context, &state, target).await {
+                finding.add_to(&mut reply);
+            }
+            let Target::Service(id) = target else { return Ok(reply) };
+            state.service(id).map(Service::reference)
+        }
+        // A drain polls with the field `node`, and prints the reasons as what remains.
+        Ok(Subject::Node(node)) if request.node.is_empty() => Some(ObjectRef::node(&node.name)),
+        Ok(Subject::Node(_)) | Err(_) => None,
+    };
+    if let Some(object) = object {
+        health::add_to_explanation(context, &object, &mut reply).await;
     }
     Ok(reply)
 }

@@ -1,6 +1,7 @@
 //! Log streaming for replicas, and for services whose set of replicas changes.
 
 mod connections;
+pub mod history;
 mod limit;
 
 use std::cmp::Reverse;
@@ -15,6 +16,7 @@ use gantry_model::object::{Node, NodeStatus, Replica};
 use gantry_model::phase::Phase;
 use gantry_model::{ApiError, ErrorCode, Name, ReplicaId, ServiceId};
 use gantry_proto::api::{LogRecord, LogsRequest};
+use gantry_proto::internal::SearchLogsRequest;
 use gantry_raft::{ChangeFeed, Update};
 use gantry_rpc::status::{from_error, to_error};
 use gantry_rpc::task;
@@ -26,7 +28,7 @@ use tonic::Status;
 use self::connections::Connections;
 use crate::agents::client::node_of;
 use crate::context::Context;
-use crate::context::lookup::{self, qualify};
+use crate::context::lookup;
 use crate::context::watch_engine::{ResponseStream, next_update};
 
 /// Maximum number of records buffered per client. A slow client applies backpressure to the agents.
@@ -52,8 +54,9 @@ const ALL: i64 = -1;
 /// Fails if no object matches the name, or none of its nodes is reachable.
 pub async fn logs(context: &Arc<Context>, request: LogsRequest) -> Result<ResponseStream<LogRecord>, ApiError> {
     let state = context.raft.linearizable().await?;
-    if request.removed {
-        return removed(context, &state, &request).await;
+    history::check(&state, &request)?;
+    if let Some(search) = history::Search::of(&state, &request, context.env.now())? {
+        return search.open(context, &state).await;
     }
     let selection = match request.replica.as_str() {
         "" => Some(Selection::Namespace(lookup::name(&request.namespace, "namespace")?)),
@@ -70,7 +73,7 @@ pub async fn logs(context: &Arc<Context>, request: LogsRequest) -> Result<Respon
         let (state, feed) = context.raft.watch_from();
         if let Some(error) = follower.open_new_streams(&state).await
             && follower.opened.is_empty()
-            && matches!(follower.selection, Selection::Service(_))
+            && (error.code == ErrorCode::Invalid || matches!(follower.selection, Selection::Service(_)))
         {
             return Err(error);
         }
@@ -80,7 +83,7 @@ pub async fn logs(context: &Arc<Context>, request: LogsRequest) -> Result<Respon
     let mut sources = match &selection {
         Some(selection) => selection.sources(&state, &request),
         None => {
-            let replicas = lookup::replicas(&state, &request.namespace, &request.replica).map_err(suggest_removed)?;
+            let replicas = lookup::replicas(&state, &request.namespace, &request.replica)?;
             let container = request.container.as_str();
             replicas.into_iter().map(|replica| (replica, container)).collect()
         }
@@ -148,43 +151,6 @@ fn lost_warning(lost: &[Source<'_>]) -> Option<LogRecord> {
     let services: BTreeSet<&str> = lost.iter().map(|(replica, _)| replica.service_name.as_str()).collect();
     let services = Vec::from_iter(services).join(", ");
     (!lost.is_empty()).then(|| warning(format!("logs of {services} are missing from nodes that were removed")))
-}
-
-fn suggest_removed(mut error: ApiError) -> ApiError {
-    if error.code == ErrorCode::NotFound {
-        error
-            .hint
-            .push_str("; `gantry logs --removed` reads the logs of removed replicas");
-    }
-    error
-}
-
-/// Merges the logs that all nodes retain of the removed replicas with the requested name.
-async fn removed(
-    context: &Context,
-    state: &State,
-    request: &LogsRequest,
-) -> Result<ResponseStream<LogRecord>, ApiError> {
-    if request.sources_max > 0 {
-        return Err(ApiError::invalid("sources_max", "cannot be combined with `removed`"));
-    }
-    let (namespace, name) = qualify(&request.namespace, &request.replica);
-    let request = LogsRequest {
-        namespace: namespace.to_string(),
-        replica: name.to_string(),
-        ..request.clone()
-    };
-    let connections = Connections::new(context);
-    let mut opening = Vec::new();
-    for node in state.nodes() {
-        opening.push(open_on(&connections, node, request.clone()).boxed());
-    }
-    let mut opened = open_all(opening).await;
-    // A node that fails for any reason may have had the logs.
-    for failure in opened.iter_mut().filter_map(|result| result.as_mut().err()) {
-        failure.error.code = ErrorCode::Unavailable;
-    }
-    merge(opened)
 }
 
 /// The log stream of a node, or why there is none.
@@ -380,6 +346,7 @@ async fn divide_slot<'a>(
     let mut counting = LogsRequest {
         follow: false,
         until_ms: 0,
+        filter: None,
         ..request.clone()
     };
     let mut has_timed_out = false;
@@ -427,7 +394,7 @@ async fn open(
         let node = replica.node.map(|id| state.node_name(id)).unwrap_or_default();
         Box::new(OpenFailure { node, error })
     })?;
-    let records = open_on(connections, node, agent_request).await?;
+    let records = open_on(connections, node, NodeCall::Logs(agent_request)).await?;
     // The agent names a global replica after its node's id.
     let by_id = replica.name();
     let by_name = gantry_reconcile::replica_name(state, replica);
@@ -450,12 +417,19 @@ pub(crate) async fn open_log(
     node: &Node,
     request: LogsRequest,
 ) -> Result<ResponseStream<LogRecord>, ApiError> {
-    let opened = open_on(&Connections::new(context), node, request).await;
+    let opened = open_on(&Connections::new(context), node, NodeCall::Logs(request)).await;
     opened.map_err(|failure| failure.error)
 }
 
+/// What a node is asked for.
+#[derive(Clone)]
+enum NodeCall {
+    Logs(LogsRequest),
+    Search(SearchLogsRequest),
+}
+
 /// Calls a node. Its errors name the node, also those in the stream.
-async fn open_on(connections: &Connections, node: &Node, request: LogsRequest) -> Opened {
+async fn open_on(connections: &Connections, node: &Node, call: NodeCall) -> Opened {
     let object = format!("node {}", node.name);
     let failure = |error: ApiError| {
         let node = node.name.clone();
@@ -465,7 +439,13 @@ async fn open_on(connections: &Connections, node: &Node, request: LogsRequest) -
         return Err(failure(ApiError::unavailable(object, "the node is down")));
     }
     let (mut client, memory) = connections.client(node).map_err(failure)?;
-    let response = match tokio::time::timeout(OPEN_TIMEOUT, client.logs(request)).await {
+    let calling = async {
+        match call {
+            NodeCall::Logs(request) => client.logs(request).await,
+            NodeCall::Search(request) => client.search_logs(request).await,
+        }
+    };
+    let response = match tokio::time::timeout(OPEN_TIMEOUT, calling).await {
         Ok(response) => response.map_err(|status| failure(to_error(&status, &object)))?,
         Err(_) => {
             return Err(failure(ApiError::new(

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use gantry_model::object::{NodeStatus, Role};
+use gantry_model::object::{NodeStatus, Role, Service};
 use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, ServerId};
 use gantry_proto::Convert;
@@ -110,11 +110,25 @@ async fn describe(context: &Context, health: Health) -> ClusterStatusReply {
             .unwrap_or_default(),
         nodes_ready: count(counts.nodes_ready),
         nodes_down: count(counts.nodes_down),
-        services: count(counts.services),
+        services: count(state.services().filter(|service| service.owner.is_none()).count() as u64),
         replicas_running: count(counts.replicas_running.saturating_sub(last_ready)),
         replicas_unknown: count(unknown),
-        replicas_desired: count(counts.replicas_desired()),
+        replicas_desired: count(state.services().map(|service| replicas_expected(&state, service)).sum()),
     }
+}
+
+/// Returns how many replicas of a service are ready when nothing is wrong.
+fn replicas_expected(state: &State, service: &Service) -> u64 {
+    let spec = &service.spec;
+    let counts = state.status_of(service.id).map(|status| status.replicas);
+    let is_off = service.deleting || service.suspension.is_some();
+    if is_off || spec.mode.is_job() || spec.cron.is_some() || spec.is_one_off() {
+        return counts.map_or(0, |counts| counts.ready.into());
+    }
+    // The status lags behind a change of the count, but only it knows on which nodes a global service runs.
+    let desired = spec.mode.slots().or(counts.map(|counts| counts.desired));
+    let desired = desired.map_or_else(|| state.counts().replicas_for(spec.mode), u64::from);
+    desired.saturating_sub(counts.map_or(0, |counts| counts.completed.into()))
 }
 
 /// Returns the followers that run but do not keep up. One whose disk stalls acknowledges no heartbeat, yet accepts connections.

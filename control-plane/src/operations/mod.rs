@@ -24,6 +24,7 @@ pub mod events;
 pub mod exec;
 pub mod explain;
 mod follow;
+pub mod health;
 pub mod image_removal;
 pub mod image_transfer;
 pub mod lists;

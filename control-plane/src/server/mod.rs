@@ -170,6 +170,7 @@ async fn serve(config: ServerConfig, keys: Keyring, shutdown: &CancellationToken
             receivers: Default::default(),
             signature_limiter: Default::default(),
             comparisons: Default::default(),
+            measured_symptoms: Default::default(),
             issuers: Default::default(),
             allows_device_flow: config.allows_device_flow,
             backup_schedule: Default::default(),

@@ -30,8 +30,8 @@ use gantry_proto::internal::{
     AdmitBuildRequest, AdmitImageReply, AdmitImageRequest, AgentMessage, AuthorizeFetchReply, AuthorizeFetchRequest,
     AuthorizeScrapeReply, AuthorizeScrapeRequest, BuildLimits, CsiCredentials, GetCsiCredentialsRequest,
     IssuePodTokenReply, IssuePodTokenRequest, ListPodsReply, LocateImageReply, LocateImageRequest, PingReply,
-    PingRequest, PullAtStartReply, PullAtStartRequest, RecordBuildRequest, RecordImagesRequest, ServerMessage,
-    SyncImageNamesReply, SyncImageNamesRequest, relay_server, session_server,
+    PingRequest, PullAtStartReply, PullAtStartRequest, RecordBuildRequest, RecordImagesRequest, RevisionsReply,
+    RevisionsRequest, ServerMessage, SyncImageNamesReply, SyncImageNamesRequest, relay_server, session_server,
 };
 use gantry_rpc::status::from_error;
 use gantry_rpc::{Caller, WithLimits};
@@ -225,6 +225,26 @@ impl Session for SessionService {
     async fn list_pods(&self, request: Request<Empty>) -> Result<Response<ListPodsReply>, Status> {
         let reply = pod_list::of_node(&self.0.context, agent_id(&request)?).await;
         reply.map(Response::new).map_err(|error| from_error(&error))
+    }
+
+    async fn get_revisions(&self, request: Request<RevisionsRequest>) -> Result<Response<RevisionsReply>, Status> {
+        /// As `session.proto` states it.
+        const REPLICAS_MAX: usize = 4096;
+        agent_id(&request)?;
+        let state = self.0.context.raft.state();
+        let revision = |id: &u64| {
+            state
+                .replica(gantry_model::ReplicaId(*id))
+                .map_or(0, |replica| replica.revision)
+        };
+        let revisions = request
+            .get_ref()
+            .replicas
+            .iter()
+            .take(REPLICAS_MAX)
+            .map(revision)
+            .collect();
+        Ok(Response::new(RevisionsReply { revisions }))
     }
 
     async fn list_attachable_networks(&self, request: Request<Empty>) -> Result<Response<ListNetworksReply>, Status> {

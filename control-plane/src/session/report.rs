@@ -28,7 +28,8 @@ const WARNINGS_MAX: usize = 64;
 const EXAMINED_WARNINGS_MAX: usize = 4096;
 
 /// The kinds of events that a node may choose for a warning.
-const WARNING_KINDS: [EventKind; 5] = [
+const WARNING_KINDS: [EventKind; 6] = [
+    EventKind::Killed,
     EventKind::Pulled,
     EventKind::ProbeFailed,
     EventKind::ProbeWarning,

@@ -144,7 +144,7 @@ fn members(table: &mut Table) {
     table.add_empty("Offer Forward", NODE);
     table.service = "gantry.internal.v1.Session";
     table.add_empty(
-        "Open Ping LocateImage AuthorizeFetch RecordImages SyncImageNames AuthorizeScrape ListPods IssuePodToken PullAtStart AdmitBuild \
+        "Open Ping LocateImage AuthorizeFetch RecordImages SyncImageNames AuthorizeScrape ListPods GetRevisions IssuePodToken PullAtStart AdmitBuild \
          AdmitImage RecordBuild \
         GetCsiCredentials ListAttachableNetworks",
         NODE,
@@ -452,12 +452,33 @@ fn workloads(table: &mut Table) {
 }
 
 fn usage(table: &mut Table) {
+    table.service = "gantry.api.v1.Cluster";
+    table.add_empty("PurgeLogs", CLUSTER_EDITORS);
+    table.add(
+        "PurgeLogs",
+        EDITORS,
+        message!(api::PurgeLogsRequest { namespace: SHOP }),
+    );
     table.service = "gantry.api.v1.Capacity";
     table.add_empty("PlanConsolidation Consolidate CancelConsolidation", CLUSTER_ADMINS);
     table.add_empty("GetAdvice", CLUSTER_VIEWERS);
     table.add("GetAdvice", VIEWERS, message!(api::AdviceRequest { namespace: SHOP }));
     table.service = "gantry.api.v1.Usage";
-    table.add_empty("GetResourceHistory GetTrafficHistory ListNodeUsage", CLUSTER_VIEWERS);
+    table.add_empty(
+        "GetResourceHistory GetTrafficHistory GetRequestStatistics ListNodeUsage",
+        CLUSTER_VIEWERS,
+    );
+    table.add_empty("ListProblems", ANY_VIEWER);
+    table.add(
+        "ListProblems",
+        VIEWERS,
+        message!(api::ListProblemsRequest { namespace: SHOP }),
+    );
+    table.add(
+        "GetRequestStatistics",
+        VIEWERS,
+        message!(api::TrafficHistoryRequest { namespace: SHOP }),
+    );
     for (node, admitted) in [("", VIEWERS), (MISSING, CLUSTER_VIEWERS)] {
         let request = message!(api::ResourceHistoryRequest {
             namespace: SHOP,
@@ -613,7 +634,7 @@ fn nodes(table: &mut Table) {
         AUTHENTICATED & !NODE,
     );
     table.service = "gantry.internal.v1.NodeAgent";
-    let methods = "ResolveTag ListTags GetMulticastUse ReadMetric CountClients \
+    let methods = "ResolveTag ListTags GetMulticastUse ReadMetric CountClients SearchLogs PurgeLogs SumRequests GetHealthSigns \
         Logs Exec PortForward GetBlob ImportImage ExportImage RemoveImage BeginUpload WriteUpload UploadStatus CancelUpload \
         RetainBlob PutManifest PinImage UnpinImage Diagnose CheckIsolation SumUsage GetCurrentUsage DescribeMove PullVolume FreezeVolumes \
         AnnounceStop BackUpVolume CheckBackups CancelBackup RenameVolume ListSnapshots PrepareRestore FetchManifest HashBlob MakeDelta GetPeakUsage";

@@ -49,6 +49,7 @@ mod nodes;
 mod operations;
 mod options;
 mod outbound;
+mod past;
 mod pools;
 mod power;
 mod preparation;

@@ -1,5 +1,6 @@
 //! RPC handlers to list, inspect, tag, remove and verify this node's images.
 
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -430,13 +431,16 @@ pub(super) async fn disk_usage(service: &NodeService) -> Result<api::DiskUsageRe
         in_use: image.in_use,
         last_used_ms: image.last_used.0,
     });
+    let mut others_bytes: BTreeMap<String, u64> = usage.others.to_proto();
+    let history = service.shared.on_disk(|disk| disk.history.size()).await;
+    others_bytes.insert("history".to_string(), history.0);
     Ok(api::DiskUsageReply {
         images: images.collect(),
         images_bytes: usage.images_size.0,
         images_reclaimable_bytes: usage.images_reclaimable.0,
         layers: usage.layers,
         layers_bytes: usage.layers_size.0,
-        others_bytes: usage.others.to_proto(),
+        others_bytes,
         garbage_bytes: usage.garbage.0,
         containers: (containers.len() + replicas.len()) as u64,
         containers_bytes: size(false).saturating_add(replicas_size),

@@ -3,7 +3,9 @@
 
 use std::sync::Arc;
 
-use gantry_lifecycle::{CheckKind, ContainerEvent, Event, HookKind, RecoveredContainer, Stage, StopCause};
+use gantry_lifecycle::{
+    Attempt, CheckKind, ContainerEvent, Event, HookKind, Operation, RecoveredContainer, Stage, StopCause,
+};
 use gantry_model::event::EventKind;
 use gantry_model::phase::{Exit, OomCause};
 use gantry_model::spec::{ProbeAction, TerminationMessage};
@@ -188,6 +190,31 @@ impl Worker {
         let failure = || is_stopped.then(|| format!("container {name}: {}", container.message()));
         if let Some(message) = outcome.message.or_else(failure) {
             self.shared.outbox.warn_as(self.id(), outcome.kind, message);
+        }
+    }
+
+    /// Records an event if an operation kills a container that has had its whole grace period.
+    pub(super) fn report_late_kill(&mut self, index: usize, attempt: Attempt, operation: &Operation) {
+        let now = self.shared.clock.now();
+        let start = self.stop_starts.get(&index).filter(|(stopped, _)| *stopped == attempt);
+        match (operation, start) {
+            (Operation::Hooks(HookKind::PreStop, ..) | Operation::Signal { .. }, None) => {
+                self.stop_starts.insert(index, (attempt, now));
+            }
+            (Operation::Kill, Some((_, start))) => {
+                let container = self.record.container(index).0;
+                let grace = container.spec.stop_grace();
+                // The stop began a save of the record earlier. One that a user has cut short is not reported.
+                if grace > DurationMs::ZERO && now.since(*start).0 >= grace.0 * 3 / 4 {
+                    let message = format!(
+                        "container {} was killed after its grace period of {grace}",
+                        container.name
+                    );
+                    self.shared.outbox.warn_as(self.id(), EventKind::Killed, message);
+                }
+                self.stop_starts.remove(&index);
+            }
+            (_, _) => {}
         }
     }
 

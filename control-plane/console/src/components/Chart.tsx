@@ -4,7 +4,7 @@ import type { UsageAxis } from "@proto/usage_pb";
 import { useEffect, useRef, useState, type KeyboardEvent, type ReactNode } from "react";
 import uPlot from "uplot";
 import "uplot/dist/uPlot.min.css";
-import { formatClock } from "@/format";
+import { formatMoment } from "@/format";
 import { useTheme } from "@/shell/theme";
 import { plotOptions, type LineStyle, type PlotSettings } from "./plot";
 import "./chart.css";
@@ -55,7 +55,7 @@ export function Chart(props: ChartProps) {
             {Number.isFinite(values[index]) ? format(values[index] ?? 0) : "not measured"}
           </span>
         ))}
-        {cursor !== undefined && <span className="muted push">{formatClock(times[index] ?? 0)}</span>}
+        {cursor !== undefined && <span className="muted push">{formatMoment(times[index] ?? 0)}</span>}
       </figcaption>
       <div
         ref={host}

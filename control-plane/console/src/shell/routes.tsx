@@ -14,6 +14,7 @@ import {
   Rocket,
   ScrollText,
   Server,
+  TextSearch,
   Users,
   type LucideIcon,
 } from "lucide-react";
@@ -29,6 +30,7 @@ export interface View {
 export const VIEWS: View[] = [
   { pattern: "/", load: () => import("@/views/overview/OverviewPage") },
   { pattern: "/events", load: () => import("@/views/events/EventsPage") },
+  { pattern: "/logs", load: () => import("@/views/logs/SearchPage") },
   { pattern: "/nodes", load: () => import("@/views/nodes/NodesPage") },
   { pattern: "/nodes/:node/:tab?", load: () => import("@/views/nodes/NodePage") },
   { pattern: "/advice", load: () => import("@/views/advice/AdvicePage") },
@@ -71,6 +73,7 @@ export const DESTINATIONS: Destination[] = [
   { group: "", label: "Nodes", href: "/nodes", icon: Server, permission: list("nodes") },
   { group: "", label: "Advice", href: "/advice", icon: Gauge, permission: { verb: "get", resource: "metrics" } },
   { group: "", label: "Events", href: "/events", icon: Activity, permission: list("events") },
+  { group: "", label: "Logs", href: "/logs", icon: TextSearch, permission: { verb: "get", resource: "replicas/log" } },
   { group: "", label: "Deploy", href: "/deploy", icon: Rocket, permission: { verb: "create", resource: "services" } },
   { group: "Resources", label: "Images", href: "/images", icon: Layers, permission: list("images") },
   { group: "Resources", label: "Volumes", href: "/volumes", icon: HardDrive, permission: list("volumes") },

@@ -371,6 +371,10 @@ impl Cluster for ClusterService {
         respond(logs::logs(&self.context, request.into_inner()).await)
     }
 
+    async fn purge_logs(&self, request: Request<api::PurgeLogsRequest>) -> RpcResult<api::PurgeLogsReply> {
+        respond(logs::history::purge(&self.context, request.get_ref()).await)
+    }
+
     async fn exec(&self, request: Request<Streaming<ExecInput>>) -> RpcResult<Self::ExecStream> {
         respond(exec::exec(&self.context, request.into_inner()).await)
     }

@@ -1,7 +1,7 @@
 //! The title, the text and the JSON of a notification.
 
 use gantry_doctor::age;
-use gantry_model::notification::{Alert, AlertKind, Notification};
+use gantry_model::notification::{Alert, Notification};
 use gantry_model::{Timestamp, plural};
 use serde_json::{Value, json};
 
@@ -91,23 +91,7 @@ impl Message<'_> {
 }
 
 fn headline(alert: &Alert) -> String {
-    let label = match alert.kind {
-        AlertKind::NoQuorum => "no quorum",
-        AlertKind::ServerDown | AlertKind::NodeDown => "down",
-        AlertKind::ServiceUnavailable => "unavailable",
-        AlertKind::StateDiverged => "state differs",
-        AlertKind::ServerDamaged => "damaged files",
-        AlertKind::DiskFull => "disk almost full",
-        AlertKind::CertificateExpiring => "certificate expiring",
-        AlertKind::CrashLoop => "crash loop",
-        AlertKind::RolloutFailed => "rollout failed",
-        AlertKind::JobFailed => "job failed",
-        AlertKind::ServiceFailed => "failed",
-        AlertKind::BackupFailed => "backup failed",
-        AlertKind::BackupOverdue => "backup overdue",
-        AlertKind::ImageUpdated => "new image",
-        AlertKind::ImageUpdateBlocked => "image update blocked",
-    };
+    let label = alert.kind.label();
     let prefix = if alert.resolved_at.is_some() { "Resolved: " } else { "" };
     format!("{prefix}{}: {label}", alert.object)
 }
@@ -136,6 +120,8 @@ fn rfc3339(at: Timestamp) -> String {
 #[cfg(test)]
 mod tests {
     use gantry_model::Uid;
+
+    use gantry_model::notification::AlertKind;
 
     use super::*;
 

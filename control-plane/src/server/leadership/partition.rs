@@ -121,6 +121,7 @@ impl Server {
             receivers: Default::default(),
             signature_limiter: Default::default(),
             comparisons: Default::default(),
+            measured_symptoms: Default::default(),
             issuers: Default::default(),
             allows_device_flow: false,
             backup_schedule: Default::default(),

@@ -6,7 +6,8 @@
 //! **Invariant:** a message is stored before its first attempt, and removed after the receiver has accepted it. A failover can
 //! therefore repeat one message with the same id, but loses none.
 //! **Invariant:** nothing is written unless a problem begins or ends, and nothing runs while there is no channel.
-//! Out of scope: deciding what is a problem. That is left to the conditions of nodes and services, and the checks of `gantry doctor`.
+//! Out of scope: deciding what is a problem. That is left to the conditions of nodes and services, the checks of `gantry doctor`,
+//! and `operations::health`.
 
 mod observers;
 mod outages;

@@ -9,6 +9,7 @@ use gantry_model::notification::{Alert, AlertKind};
 use gantry_model::object::{NodeCondition, NodeStatus};
 use gantry_model::{DurationMs, Timestamp};
 use gantry_raft::Member;
+use gantry_reconcile::is_unavailable;
 use gantry_rpc::Remote;
 use gantry_state::State;
 use tokio::sync::watch;
@@ -18,8 +19,9 @@ use super::outages::Outages;
 use super::tracker::{ALERTS_PER_KIND_MAX, Findings, Observation};
 use super::{TICK, services};
 use crate::api::grpc::{DiagnosticsService, expiring_certificates};
-use crate::context::Context;
-use crate::operations::conditions;
+use crate::context::symptoms::Symptom;
+use crate::context::{Context, lookup};
+use crate::operations::{conditions, health};
 
 /// How long a server waits for a quorum, and for a connection to another server.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -37,18 +39,25 @@ const SURVEYED: &[AlertKind] = &[
     AlertKind::BackupOverdue,
 ];
 
+/// The kinds that only the nodes' measurements reveal, and the interval at which the nodes are asked for them.
+const MEASURED: &[AlertKind] = &[AlertKind::RequestsFailing, AlertKind::VolumeFull, AlertKind::DiskFull];
+const MEASURE_INTERVAL: Duration = Duration::from_secs(15);
+
 /// Publishes an observation per tick while this server leads.
 pub async fn cluster(context: Arc<Context>, diagnostics: DiagnosticsService, observations: watch::Sender<Observation>) {
     loop {
         if is_leader(&context) {
-            let surveyed = watch::Sender::new(Arc::new(Findings {
-                kinds: SURVEYED,
-                is_blind: true,
-                ..Findings::default()
-            }));
+            let [surveyed, measured] = [SURVEYED, MEASURED].map(|kinds| {
+                watch::Sender::new(Arc::new(Findings {
+                    kinds,
+                    is_blind: true,
+                    ..Findings::default()
+                }))
+            });
             tokio::select! {
                 () = repeat_survey(&context, &diagnostics, &surveyed) => {}
-                () = observe_term(&context, &surveyed, &observations) => {}
+                () = repeat_measurement(&context, &measured) => {}
+                () = observe_term(&context, [&surveyed, &measured], &observations) => {}
             }
             observations.send_replace(Vec::new());
         }
@@ -62,7 +71,7 @@ fn is_leader(context: &Context) -> bool {
 
 async fn observe_term(
     context: &Context,
-    surveyed: &watch::Sender<Arc<Findings>>,
+    polled: [&watch::Sender<Arc<Findings>>; 2],
     observations: &watch::Sender<Observation>,
 ) {
     let mut stored = Observation::new();
@@ -79,7 +88,8 @@ async fn observe_term(
         }
         let unavailable = Arc::new(outages.findings(&state, now));
         drop(state);
-        let mut observation = vec![Arc::new(servers(context, now)), Arc::clone(&surveyed.borrow())];
+        let mut observation = vec![Arc::new(servers(context, now))];
+        observation.extend(polled.map(|findings| Arc::clone(&findings.borrow())));
         observation.extend(stored.iter().cloned());
         observation.push(unavailable);
         observations.send_replace(observation);
@@ -194,6 +204,24 @@ async fn repeat_survey(context: &Context, diagnostics: &DiagnosticsService, surv
         }));
         drop((state, survey));
         sleep(pause.to_std()).await;
+    }
+}
+
+async fn repeat_measurement(context: &Context, measured: &watch::Sender<Arc<Findings>>) {
+    loop {
+        let mut symptoms = health::measured(context).await;
+        let state = context.raft.state();
+        // The outage has an alert of its own.
+        symptoms.retain(|symptom| {
+            let service = lookup::service(&state, &symptom.object.namespace, &symptom.object.name);
+            symptom.kind != AlertKind::RequestsFailing || !service.is_ok_and(|service| is_unavailable(&state, service))
+        });
+        drop(state);
+        measured.send_replace(Arc::new(Findings {
+            alerts: symptoms.iter().map(Symptom::to_alert).collect(),
+            ..Findings::default()
+        }));
+        sleep(MEASURE_INTERVAL).await;
     }
 }
 

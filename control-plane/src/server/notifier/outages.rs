@@ -1,13 +1,14 @@
 //! Turns the services that have no ready replica into alerts.
 
 use gantry_model::notification::{Alert, AlertKind};
-use gantry_model::object::{ConditionKind, Service};
+use gantry_model::object::Service;
 use gantry_model::version::ClusterVersion;
 use gantry_model::{ServiceId, Timestamp};
-use gantry_reconcile::{is_unavailable, outage};
+use gantry_reconcile::is_unavailable;
 use gantry_state::State;
 
 use super::tracker::{ALERTS_PER_KIND_MAX, Findings};
+use crate::operations::health;
 
 /// The services that were unavailable in one state.
 #[derive(Default)]
@@ -35,20 +36,13 @@ impl Outages {
 }
 
 fn alert(state: &State, service: &Service, now: Timestamp) -> Option<Alert> {
-    let outage = outage(state, service, now)?;
+    let mut alert = health::unavailable(state, service, now)?.to_alert();
     // A server of the previous release could not read the kind in the channel's record.
-    let kind = match state.cluster_version() {
-        Some(version) if version < ClusterVersion::TRIALS => AlertKind::ServiceFailed,
-        Some(_) | None => AlertKind::ServiceUnavailable,
-    };
-    let remedy = match outage.hint.is_empty() {
-        true => format!("run `gantry explain {}`", service.reference().qualified_name()),
-        false => outage.hint.text,
-    };
-    // With several replicas, the condition dates from the loss of the first.
-    let status = state.status_of(service.id)?;
-    let available = status.condition(ConditionKind::Available);
-    let since = available.filter(|condition| !condition.holds && status.replicas.desired == 1);
-    let since = since.map_or(now, |condition| condition.since);
-    Some(Alert::new(kind, &service.object(), &outage.reason, &remedy, since))
+    if state
+        .cluster_version()
+        .is_some_and(|version| version < ClusterVersion::TRIALS)
+    {
+        alert.kind = AlertKind::ServiceFailed;
+    }
+    Some(alert)
 }

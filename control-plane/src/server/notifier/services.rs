@@ -6,10 +6,12 @@
 use gantry_model::event::{Event, EventKind};
 use gantry_model::notification::{Alert, AlertKind};
 use gantry_model::object::{ConditionKind, ConditionReason, Rollout, Service, ServiceStatus};
+use gantry_model::version::ClusterVersion;
 use gantry_model::{Name, ObjectRef, Timestamp};
 use gantry_state::State;
 
 use super::tracker::Findings;
+use crate::operations::health;
 
 /// Failed attempts after which a pull is reported, although it is still retried. With their backoff they take at least 15 seconds.
 const PULL_ATTEMPTS_MAX: u32 = 5;
@@ -100,6 +102,10 @@ fn failure(state: &State, service: &Service, status: &ServiceStatus) -> Option<(
 pub fn alert_of(state: &State, event: &Event) -> Option<Alert> {
     let (kind, reason) = match event.kind {
         EventKind::JobFailed => (AlertKind::JobFailed, format!("the job failed: {}", event.message)),
+        // A server of the previous release could not read the kind in the channel's record.
+        EventKind::Killed if state.cluster_version() >= Some(ClusterVersion::HISTORY) => {
+            return health::killed(state, event).map(|symptom| symptom.to_alert());
+        }
         EventKind::ImageUpdated => (AlertKind::ImageUpdated, event.message.clone()),
         EventKind::ImageUpdateBlocked => (AlertKind::ImageUpdateBlocked, event.message.clone()),
         EventKind::RolloutPaused | EventKind::RollbackStarted if event.actor.is_empty() => {

@@ -56,6 +56,7 @@ pub use quotas::resource_quotas::{
     Refusal, check_account, check_countable, check_demand, check_gang_room, check_stopping, is_limit, is_quota,
     limit_ranges, lock_quota, quota_room, resource_quotas, starts_replicas,
 };
+pub use reports::changes::{Mark, marks, preceding_change};
 pub use reports::convergence::{ServiceProgress, converged};
 pub use reports::deadlines::crashing_replica;
 pub use reports::degraded::port_conflicts;

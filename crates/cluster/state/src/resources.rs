@@ -180,6 +180,30 @@ impl State {
                 .all(|service| at < service.created_at)
     }
 
+    /// Returns when a namespace of this name was last deleted, for as long as that event is kept.
+    #[must_use]
+    pub fn namespace_removed_at(&self, name: &str) -> Option<Timestamp> {
+        self.history.namespace_removed_at(name)
+    }
+
+    /// Returns a time since which a namespace has certainly existed: the creation of the oldest object that its deletion would have
+    /// removed. There is none if it has no such object.
+    #[must_use]
+    pub fn namespace_exists_since(&self, name: &Name) -> Option<Timestamp> {
+        if Self::BUILT_IN_NAMESPACES.contains(&name.as_str()) {
+            return Some(Timestamp::ZERO);
+        }
+        let stored = self.resource(&ResourceKey::new(Kind::Namespace, "", name.as_str()));
+        let resources = stored
+            .into_iter()
+            .chain(self.resources_in(Kind::RoleBinding, name.as_str()));
+        let services = self.services_in(name).map(|service| service.created_at);
+        resources
+            .map(|resource| resource.metadata.created_at)
+            .chain(services)
+            .min()
+    }
+
     /// The user that a credential belongs to; `None` once that user is deleted, even if the name is in use again.
     #[must_use]
     pub fn user(&self, user: &UserRef) -> Option<&UserSpec> {

@@ -68,6 +68,8 @@ pub enum EventKind {
     ProbeWarning,
     PostStartFailed,
     PreStopFailed,
+    /// A container was killed because it had not exited by the end of its grace period.
+    Killed,
     // A service.
     Started,
     Scaled,
@@ -171,6 +173,7 @@ impl EventKind {
             | Self::ProbeWarning
             | Self::PostStartFailed
             | Self::PreStopFailed
+            | Self::Killed
             | Self::RollbackStarted
             | Self::RolloutBlocked
             | Self::RolloutPaused

@@ -127,14 +127,20 @@ pub enum AlertKind {
     ServiceUnavailable,
     /// A node's lease has expired.
     NodeDown,
-    /// A data directory is almost out of space or inodes.
+    /// A data directory is almost out of space or inodes, or will be within a day.
     DiskFull,
+    /// The same for a volume with a size of its own.
+    VolumeFull,
     /// A certificate of a member, the CA or the ingress expires soon, or has expired.
     CertificateExpiring,
     /// A replica keeps exiting soon after it starts.
     CrashLoop,
     /// A rollout was paused or rolled back after a failure, or an image cannot be pulled.
     RolloutFailed,
+    /// A lasting share of the requests for a service get status 5xx.
+    RequestsFailing,
+    /// A container was killed at the end of its grace period. It is sent once and never resolved.
+    Killed,
     /// A job, or the latest run of a cron job, has failed.
     JobFailed,
     /// A service will not converge without a user, for another reason.
@@ -150,10 +156,35 @@ pub enum AlertKind {
 }
 
 impl AlertKind {
+    /// Returns what follows the object in a headline.
+    #[must_use]
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::NoQuorum => "no quorum",
+            Self::ServerDown | Self::NodeDown => "down",
+            Self::ServiceUnavailable => "unavailable",
+            Self::StateDiverged => "state differs",
+            Self::ServerDamaged => "damaged files",
+            Self::DiskFull => "disk almost full",
+            Self::VolumeFull => "volume almost full",
+            Self::CertificateExpiring => "certificate expiring",
+            Self::CrashLoop => "crash loop",
+            Self::RolloutFailed => "rollout failed",
+            Self::RequestsFailing => "requests failing",
+            Self::Killed => "killed",
+            Self::JobFailed => "job failed",
+            Self::ServiceFailed => "failed",
+            Self::BackupFailed => "backup failed",
+            Self::BackupOverdue => "backup overdue",
+            Self::ImageUpdated => "new image",
+            Self::ImageUpdateBlocked => "image update blocked",
+        }
+    }
+
     /// Returns whether it is sent once and never resolved.
     #[must_use]
     pub const fn is_notice(self) -> bool {
-        matches!(self, Self::ImageUpdated | Self::ImageUpdateBlocked)
+        matches!(self, Self::ImageUpdated | Self::ImageUpdateBlocked | Self::Killed)
     }
 }
 

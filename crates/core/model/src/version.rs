@@ -25,6 +25,8 @@ impl ClusterVersion {
     pub const LATEST: Self = Self(16);
     /// The version of release 0.2.0, from which rollouts have trials and growing batches.
     pub const TRIALS: Self = Self(16);
+    /// The same version, from which nodes keep a history of logs and usage.
+    pub const HISTORY: Self = Self(16);
 
     /// Returns the version before this one.
     #[must_use]

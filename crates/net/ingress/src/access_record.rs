@@ -10,6 +10,7 @@ use crate::access_log::LogEntry;
 use crate::client::Client;
 use crate::context::Shared;
 use crate::port::Port;
+use crate::recent::Outcome;
 use crate::stats::RouteStats;
 use crate::target;
 
@@ -102,4 +103,16 @@ pub(crate) struct RequestTrace {
     pub(crate) replica: Option<ReplicaId>,
     pub(crate) attempts: u32,
     pub(crate) request_id: Option<String>,
+}
+
+impl RequestTrace {
+    /// Returns what the statistics count of a request that has ended. `status` is `None` if its client has left.
+    pub(crate) fn outcome<'a>(&self, request: &'a Parts, status: Option<u16>) -> Outcome<'a> {
+        Outcome {
+            path: request.uri.path(),
+            replica: self.replica,
+            status,
+            latency_us: self.first_byte_us.saturating_sub(self.started_us),
+        }
+    }
 }

@@ -28,10 +28,11 @@ use crate::event_loop::{self, Command, Position};
 use crate::evidence::Trials;
 use crate::limits::{Limits, WORKERS_MAX};
 use crate::protection::ProtectionState;
+use crate::recent::TakenRequests;
 use crate::server_tls::ClientPolicy;
 use crate::sockets::{self, SocketId, Sockets};
 use crate::spool::Spool;
-use crate::stats::{Report, ResponseCounts};
+use crate::stats::Report;
 use crate::table::Table;
 
 /// Capacity of a worker's command queue.
@@ -277,10 +278,10 @@ impl Ingress {
         }
     }
 
-    /// Returns the responses since the previous call. Unlike a report, it is empty while there is no traffic.
+    /// Returns the requests since the previous call. Unlike a report, it is empty while there is no traffic.
     #[must_use]
-    pub fn take_responses(&self) -> ResponseCounts {
-        self.table().take_responses()
+    pub fn take_requests(&self) -> TakenRequests {
+        self.table().take_requests()
     }
 
     /// Returns the evidence since the previous call, of the services that are on trial.

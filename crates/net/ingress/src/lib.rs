@@ -68,6 +68,7 @@ mod probe;
 pub mod process;
 mod protection;
 mod proxy_protocol;
+mod recent;
 mod relay;
 mod reply;
 mod request;
@@ -99,10 +100,11 @@ pub use certificates::{CertificateError, Certificates};
 pub use http1::fuzzing;
 pub use ingress::{Config, Ingress, IngressError};
 pub use limits::Limits;
+pub use recent::{ServiceRequests, TakenRequests};
 #[cfg(any(test, feature = "fuzzing"))]
 pub use routing_check::check_routing;
 pub use snapshot::{IngressSnapshot, SnapshotDelta, external_name};
-pub use stats::{LATENCY_BOUNDS_US, Report, ResponseCounts, RouteReport};
+pub use stats::{LATENCY_BOUNDS_US, Report, RouteReport};
 pub use table::Table;
 
 /// Formats an error and its source on one line.

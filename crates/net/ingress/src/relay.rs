@@ -22,6 +22,7 @@ use crate::context::Shared;
 use crate::leasing::{LeaseError, LeaseRequest, Ticket};
 use crate::limits::RELAY_BYTES;
 use crate::port::{Listener, Mode, Port};
+use crate::recent::Outcome;
 use crate::rule::Rule;
 use crate::scope::Scope;
 use crate::slots::Reservation;
@@ -193,10 +194,15 @@ impl<'a> Relay<'a> {
         admit(&rule, self.client.origin.address)?;
         let backend = rule.backends.next();
         let started_us = self.record.started_us;
-        let count = |status: StatusCode| {
-            let latency_us = (worker.clock)().saturating_sub(started_us);
-            backend.stats.record_response(status.as_u16(), latency_us);
+        let record = |status: Option<StatusCode>, replica| {
+            backend.stats.record(&Outcome {
+                path: "",
+                replica,
+                status: status.map(|status| status.as_u16()),
+                latency_us: (worker.clock)().saturating_sub(started_us),
+            });
         };
+        let count = |status| record(Some(status), None);
         if self.reservation.is_none() {
             let reserved = self.client.slot.reserve(&rule.setting.account, REQUEST_BYTES);
             self.reservation = Some(reserved.inspect_err(|_| count(StatusCode::SERVICE_UNAVAILABLE))?);
@@ -210,9 +216,9 @@ impl<'a> Relay<'a> {
         drop(table);
         let connected = self.connect_to(&rule, backend, ticket).await;
         match &connected {
-            Ok(_) => count(StatusCode::OK),
+            Ok((_, lease)) => record(Some(StatusCode::OK), Some(lease.upstream().replica())),
             Err(RelayError::Lease(LeaseError::Outdated)) => {}
-            Err(RelayError::Lease(LeaseError::Abandoned)) => drop(backend.stats.abandoned.fetch_add(1, Relaxed)),
+            Err(RelayError::Lease(LeaseError::Abandoned)) => record(None, None),
             Err(error) => {
                 count(StatusCode::SERVICE_UNAVAILABLE);
                 let is_shed = matches!(error, RelayError::Lease(LeaseError::Shed(_)));

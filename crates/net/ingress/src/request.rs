@@ -108,7 +108,7 @@ pub(crate) async fn handle(
         worker.errors.note(request, trace, status, reason);
     }
     match &trace.stats {
-        Some(stats) => stats.record_response(status, trace.first_byte_us.saturating_sub(trace.started_us)),
+        Some(stats) => stats.record(&trace.outcome(request, Some(status))),
         None => drop(worker.common.unrouted.fetch_add(1, Relaxed)),
     }
     if worker.common.log.is_some() {
@@ -136,11 +136,11 @@ impl Drop for OpenRequest<'_> {
         }
         let common = &self.worker.common;
         let trace = self.progress.final_trace();
+        trace.first_byte_us = (self.worker.clock)();
         if let Some(stats) = &trace.stats {
-            stats.abandoned.fetch_add(1, Relaxed);
+            stats.record(&trace.outcome(self.request, None));
         }
         if common.log.is_some() {
-            trace.first_byte_us = (self.worker.clock)();
             AccessRecord::new(common, self.client, self.request, trace, CLIENT_CLOSED_REQUEST).write(0);
         }
     }

@@ -1,11 +1,12 @@
 //! Per-route request metrics: counts, status classes and latencies.
 
-use std::collections::BTreeMap;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 use gantry_model::spec::{HostPattern, IngressRule, PathPattern, Precedence};
 use serde::{Deserialize, Serialize};
+
+use crate::recent::{Outcome, RecentRequests, TakenRequests};
 
 /// Number of buckets per power of two, so that a quantile is overestimated by at most one eighth.
 const SUB_BUCKETS: u64 = 8;
@@ -15,22 +16,17 @@ const BUCKETS: usize = 8 * 25;
 /// The upper bounds of [`RouteReport::by_latency`], from about 1 ms to 17 s. Powers of two are also bounds of the finer buckets.
 pub const LATENCY_BOUNDS_US: [u64; 8] = [1 << 10, 1 << 12, 1 << 14, 1 << 16, 1 << 18, 1 << 20, 1 << 22, 1 << 24];
 
-/// Responses by status class, from 1xx to 5xx, and then abandoned requests, for each service that had any. The keys are as in
-/// [`RouteReport::service`].
-pub type ResponseCounts = BTreeMap<String, [u64; 6]>;
-
 /// Counters of one backend of a rule, shared by all workers.
 #[derive(Debug, Default)]
 pub(crate) struct RouteStats {
     by_class: [AtomicU64; 5],
-    /// `by_class` and `abandoned` at the last call of [`Self::take_responses`].
-    taken: [AtomicU64; 6],
+    recent: Mutex<RecentRequests>,
     /// Requests retried on another replica.
     pub(crate) retries: AtomicU64,
     /// Requests that got an error response from the ingress because no replica responded.
     pub(crate) unserved: AtomicU64,
     /// Requests whose client left before the response began.
-    pub(crate) abandoned: AtomicU64,
+    abandoned: AtomicU64,
     /// Requests that got 503 because the queue was full, or after waiting for too long.
     pub(crate) shed: AtomicU64,
     /// Upgraded connections, such as WebSocket.
@@ -56,8 +52,19 @@ fn upper(bucket: usize) -> u64 {
 }
 
 impl RouteStats {
-    /// Records a response and its latency.
-    pub(crate) fn record_response(&self, status: u16, latency_us: u64) {
+    /// Records a request that has got its response, or whose client has left.
+    pub(crate) fn record(&self, outcome: &Outcome<'_>) {
+        match outcome.status {
+            Some(status) => self.record_response(status, outcome.latency_us),
+            None => drop(self.abandoned.fetch_add(1, Relaxed)),
+        }
+        self.recent
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .record(outcome);
+    }
+
+    fn record_response(&self, status: u16, latency_us: u64) {
         let class = usize::from(status / 100).clamp(1, 5) - 1;
         if let Some(count) = self.by_class.get(class) {
             count.fetch_add(1, Relaxed);
@@ -71,15 +78,11 @@ impl RouteStats {
         }
     }
 
-    /// Adds the responses and abandoned requests since the previous call to those of `service`.
-    pub(crate) fn take_responses(&self, service: impl Fn() -> String, counts: &mut ResponseCounts) {
-        let counters = self.by_class.iter().chain([&self.abandoned]);
-        for (class, (count, taken)) in counters.zip(&self.taken).enumerate() {
-            let count = count.load(Relaxed);
-            let new = count.saturating_sub(taken.swap(count, Relaxed));
-            if new > 0 {
-                counts.entry(service()).or_default()[class] += new;
-            }
+    /// Adds the requests since the previous call to those of `service`.
+    pub(crate) fn take_requests(&self, service: impl FnOnce() -> String, taken: &mut TakenRequests) {
+        let recent = std::mem::take(&mut *self.recent.lock().unwrap_or_else(PoisonError::into_inner));
+        if !recent.is_empty() {
+            recent.add_to(taken.entry(service()).or_default());
         }
     }
 
@@ -253,17 +256,24 @@ mod tests {
     fn a_response_is_taken_once_and_stays_in_the_report() {
         let stats = RouteStats::default();
         let take = || {
-            let mut counts = ResponseCounts::new();
-            stats.take_responses(|| "shop/web".to_string(), &mut counts);
-            counts.get("shop/web").copied()
+            let mut taken = TakenRequests::new();
+            stats.take_requests(|| "shop/web".to_string(), &mut taken);
+            let (_, counts) = taken.get("shop/web")?.by_replica[0];
+            Some([counts.requests, counts.client_errors, counts.server_errors])
         };
-        stats.record_response(200, 1);
-        stats.record_response(503, 1);
-        assert_eq!(take(), Some([0, 1, 0, 0, 1, 0]));
+        let record = |status| {
+            stats.record(&Outcome {
+                path: "/",
+                replica: None,
+                status,
+                latency_us: 1,
+            });
+        };
+        [Some(200), Some(503)].into_iter().for_each(record);
+        assert_eq!(take(), Some([2, 0, 1]));
         assert_eq!(take(), None);
-        stats.record_response(404, 1);
-        stats.abandoned.fetch_add(2, Relaxed);
-        assert_eq!(take(), Some([0, 0, 0, 1, 0, 2]));
+        [Some(404), None, None].into_iter().for_each(record);
+        assert_eq!(take(), Some([3, 1, 0]));
         let report = report_of(&stats);
         assert_eq!(report.by_class, [0, 1, 0, 1, 1]);
     }

@@ -20,10 +20,11 @@ use crate::budget::Account;
 use crate::index::Index;
 use crate::maintenance::MaintenanceIndex;
 use crate::namespaces::Namespaces;
+use crate::recent::TakenRequests;
 use crate::rule::{Rule, parsed_secret_bytes, parsed_secrets};
 use crate::scope::Scope;
 use crate::snapshot::{IngressSnapshot, SnapshotDelta};
-use crate::stats::{ResponseCounts, RouteReport};
+use crate::stats::RouteReport;
 use crate::target::{TargetError, WithPath, decoded_readings};
 use crate::work::Work;
 
@@ -447,11 +448,11 @@ impl Table {
         reports.collect()
     }
 
-    /// Returns the responses since the previous call.
-    pub(crate) fn take_responses(&self) -> ResponseCounts {
-        let mut counts = ResponseCounts::new();
+    /// Returns the requests since the previous call.
+    pub(crate) fn take_requests(&self) -> TakenRequests {
+        let mut counts = TakenRequests::new();
         for (_, backend) in self.backends() {
-            backend.stats.take_responses(|| self.service_of(backend), &mut counts);
+            backend.stats.take_requests(|| self.service_of(backend), &mut counts);
         }
         counts
     }

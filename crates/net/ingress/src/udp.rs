@@ -25,6 +25,7 @@ use crate::demand::Counting;
 use crate::leasing::{LeaseError, lease_now};
 use crate::limits::{ACCEPT_BACKOFF, UDP_DRAIN_TIMEOUT};
 use crate::port::{Entrance, Port};
+use crate::recent::Outcome;
 use crate::relay::{RelayError, StreamRecord, admit};
 use crate::rule::Rule;
 use crate::table::Table;
@@ -147,7 +148,12 @@ impl UdpListener {
         let status = lease
             .as_ref()
             .map_or(StatusCode::SERVICE_UNAVAILABLE, |_| StatusCode::OK);
-        backend.stats.record_response(status.as_u16(), 0);
+        backend.stats.record(&Outcome {
+            path: "",
+            replica: lease.as_ref().map(|lease| lease.upstream().replica()),
+            status: Some(status.as_u16()),
+            latency_us: 0,
+        });
         pool.ok_or(LeaseError::NoBackend)?;
         record.entry.service = table.service_of(backend);
         let lease = lease.ok_or(LeaseError::NoReplica)?;

@@ -298,17 +298,26 @@ pub struct CpuStats {
     pub throttled_us: u64,
 }
 
+/// Reads only [`CpuStats::throttled_us`].
+pub(crate) fn throttled_us(cpu: &CgroupPath) -> Result<u64, CgroupError> {
+    Ok(parse_throttled_us(cpu, &read(&cpu.path().join("cpu.stat"))?))
+}
+
+fn parse_throttled_us(cpu: &CgroupPath, stat: &str) -> u64 {
+    match cpu {
+        CgroupPath::V2(_) => parse_keyed(stat, "throttled_usec"),
+        CgroupPath::V1(_) => parse_keyed(stat, "throttled_time") / NS_PER_US,
+    }
+}
+
 /// Reads the CPU statistics from the `cpu` controller and, on v1, from `cpuacct`.
 pub(crate) fn stats(cpu: &CgroupPath, cpuacct: &CgroupPath) -> Result<CpuStats, CgroupError> {
     let text = read_optional(&cpu.path().join("cpu.stat"))?.unwrap_or_default();
     let mut stats = CpuStats {
         periods: parse_keyed(&text, "nr_periods"),
         throttled_periods: parse_keyed(&text, "nr_throttled"),
+        throttled_us: parse_throttled_us(cpu, &text),
         ..CpuStats::default()
-    };
-    stats.throttled_us = match cpu {
-        CgroupPath::V2(_) => parse_keyed(&text, "throttled_usec"),
-        CgroupPath::V1(_) => parse_keyed(&text, "throttled_time") / NS_PER_US,
     };
     match cpuacct {
         CgroupPath::V2(group) => {

@@ -37,6 +37,8 @@ pub struct Stats {
 pub struct Usage {
     /// The total CPU time in microseconds.
     pub cpu_us: u64,
+    /// The total time for which its CPU limit has stopped it, in microseconds.
+    pub throttled_us: u64,
     /// The memory in use, without the inactive page cache.
     pub working_set: ByteSize,
     /// The memory in use, without any page cache.
@@ -64,6 +66,10 @@ impl Group {
         let working_set = read_number(&memory.path().join(used))?.saturating_sub(parse_keyed(&stat, inactive));
         Ok(Usage {
             cpu_us,
+            throttled_us: self
+                .dir(Controller::Cpu)
+                .and_then(|dir| cpu::throttled_us(&dir))
+                .unwrap_or(0),
             working_set: ByteSize(working_set),
             unreclaimable: ByteSize(working_set.saturating_sub(parse_keyed(&stat, active))),
             oom_kills: OomSource::of(&memory).count()?,

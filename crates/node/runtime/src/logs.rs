@@ -114,6 +114,12 @@ impl Reader {
         self.is_closed = true;
     }
 
+    /// Returns how many lines of the requested tail are still to be read. At first, that is how many of them the files have.
+    #[must_use]
+    pub const fn tail_lines(&self) -> usize {
+        self.tail_lines
+    }
+
     /// Returns the next record, or `None` if there is none yet. Call again later to follow the log.
     ///
     /// # Errors

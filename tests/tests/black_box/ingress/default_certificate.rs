@@ -119,7 +119,7 @@ fn the_default_certificate_follows_its_secret_and_its_namespaces() {
     until_trace_has(&cluster, "shop", "CN=renewed");
 
     break_the_secret(&cluster);
-    let stats = cluster.gantry(&["ingress", "stats", "-n", "blog"]).out;
+    let stats = cluster.gantry(&["ingress", "stats", "--rules", "-n", "blog"]).out;
     assert!(stats.contains("blog.apps") && !stats.contains("shop.apps"), "{stats}");
 
     let _ = share("blog").ok();

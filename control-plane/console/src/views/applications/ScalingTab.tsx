@@ -122,7 +122,7 @@ interface DemandProps {
 }
 
 function DemandCard(props: DemandProps) {
-  const { windowSeconds, selector } = usePeriod("10m");
+  const { windowSeconds, selector } = usePeriod("10m", 3600);
   const request = { namespace: props.service.namespace, service: props.service.name, windowSeconds };
   const resources = useQuery(Usage.method.getResourceHistory, request, POLLING);
   const traffic = useQuery(Usage.method.getTrafficHistory, request, POLLING);

@@ -12,6 +12,8 @@ import { keyOf, type Writer } from "./writers";
 interface Appearance {
   pattern: RegExp | undefined;
   showsTime: boolean;
+  /** Puts the date before the time. */
+  showsDate?: boolean;
   /** Offered on every line during a search. */
   onReveal: (line: LogLine) => void;
 }
@@ -24,7 +26,7 @@ interface LinesProps extends Appearance {
   /** Keeps the last line in sight. */
   follows: boolean;
   /** The id of a line to scroll to. */
-  revealed: string | undefined;
+  revealed?: string;
   onScrollUp: () => void;
 }
 
@@ -110,14 +112,17 @@ const clock = new Intl.DateTimeFormat("en-GB", {
   fractionalSecondDigits: 3,
 });
 
+const day = new Intl.DateTimeFormat("en", { month: "short", day: "2-digit" });
+
 const Line = memo(function Line(props: Appearance & Partial<Writer> & { line: LogLine }) {
-  const { line, label, series, pattern, showsTime, onReveal } = props;
+  const { line, label, series, pattern, showsTime, showsDate, onReveal } = props;
   if (line.kind === "warning") return <span className="log-text">{line.text}</span>;
   const ms = Number(line.atNs / 1_000_000n);
   return (
     <>
       {showsTime && (
         <time className="log-time" title={formatDateTime(ms)}>
+          {showsDate && `${day.format(ms)} `}
           {clock.format(ms)}
         </time>
       )}

@@ -8,13 +8,13 @@ import { toApiError } from "@/api/errors";
 import type { Query } from "@/api/query";
 import { useStore } from "@/api/store";
 import { Badge } from "@/components/Badge";
-import { Button } from "@/components/Button";
+import { Button, LinkButton } from "@/components/Button";
 import { SearchInput } from "@/components/Filters";
 import { Empty, ErrorState, Loading, Notice } from "@/components/States";
 import { toast } from "@/components/Toasts";
 import { ContainerSelect, Toggle, useFlag } from "@/components/Tools";
 import { formatBytes, formatCount, plural } from "@/format";
-import { useParam } from "@/paths";
+import { paths, useParam } from "@/paths";
 import { patternOf } from "./ansi";
 import { LINES_MAX, type LogBuffer, type LogLine } from "./buffer";
 import { LogLines } from "./LogLines";
@@ -40,6 +40,7 @@ const TAILS = [200, 2_000, LINES_MAX] as const;
 export function LogViewer({ namespace, service, replica, containers, failed }: ViewerProps) {
   const [chosen, choose] = useParam("replica");
   const [container] = useParam("container");
+  const [text] = useParam("q");
   const [tailText] = useParam("tail");
   const target = { namespace, replica: replica || chosen || service, container };
   const tail = TAILS.find((choice) => `${choice}` === tailText) ?? TAILS[0];
@@ -52,6 +53,9 @@ export function LogViewer({ namespace, service, replica, containers, failed }: V
         <ContainerSelect containers={containers} />
         <TailSelect selected={tail} />
         <div className="row push">
+          <LinkButton small variant="ghost" href={paths.logSearch(namespace, service, text)}>
+            Search the history
+          </LinkButton>
           <Toggle param="time" initial icon={Clock} label="Show timestamps" />
           <Toggle param="wrap" initial icon={WrapText} label="Wrap lines" />
           <DownloadButton target={target} />
@@ -199,7 +203,7 @@ function Output({ log, data, showsReplica }: OutputProps) {
 function NoLines({ loaded, hasEnded }: { loaded: number; hasEnded: boolean }) {
   return loaded > 0 ? (
     <Empty icon={SearchX} title="No line matches">
-      The search covers the {plural(loaded, "loaded line")}. Load more lines, or download the log.
+      The search covers the {plural(loaded, "loaded line")}. Load more lines, or search the history.
     </Empty>
   ) : (
     <Empty icon={ScrollText} title={hasEnded ? "No output" : "No output yet"}>

@@ -1,9 +1,10 @@
 // The state of the whole cluster, starting with what is unhealthy and why.
 
-import { Summaries, type Overview } from "@proto/summaries_pb";
+import { Summaries, type Overview, type Problem } from "@proto/summaries_pb";
+import { Usage } from "@proto/usage_pb";
 import { Rocket } from "lucide-react";
 import { useCan, useScopes } from "@/api/access";
-import { useStream } from "@/api/query";
+import { useQuery, useStream } from "@/api/query";
 import { LinkButton } from "@/components/Button";
 import { Card, Page } from "@/components/Page";
 import { Prose } from "@/components/Prose";
@@ -36,7 +37,38 @@ export default function OverviewPage() {
   );
 }
 
-function Sections({ overview }: { overview: Overview }) {
+/** Adds the problems that clients notice. The overview knows sooner whether a service is unavailable, and only gets the details of that. */
+function withProblems(overview: Overview, found: Problem[]): Overview {
+  const added = found.filter(({ status }) => status?.label !== "unavailable");
+  const dated = overview.problems.map((problem) => {
+    const isOwn = ({ kind, namespace, name, status }: Problem) =>
+      status?.label === "unavailable" &&
+      kind === problem.kind &&
+      namespace === problem.namespace &&
+      name === problem.name;
+    const outage = found.find(isOwn);
+    return outage && problem.status
+      ? { ...outage, status: { ...problem.status, reason: outage.status?.reason ?? "" } }
+      : problem;
+  });
+  const isFailure = ({ status }: Problem) => status?.label === "requests failing";
+  const problems = [...added.filter(isFailure), ...dated, ...added.filter((problem) => !isFailure(problem))];
+  // Such a service is healthy by its replicas.
+  const failing = added.filter(
+    (problem) =>
+      isFailure(problem) && !dated.some((own) => own.namespace === problem.namespace && own.name === problem.name),
+  ).length;
+  const services = overview.services && {
+    ...overview.services,
+    healthy: Math.max(overview.services.healthy - failing, 0),
+    failed: overview.services.failed + failing,
+  };
+  return { ...overview, services, problems, problemsTotal: overview.problemsTotal + added.length };
+}
+
+function Sections(props: { overview: Overview }) {
+  const found = useQuery(Usage.method.listProblems, {}, { refreshMs: (reply) => reply.refreshAfterMs });
+  const overview = withProblems(props.overview, found.data?.problems ?? []);
   const canDiagnose = useCan("get", "servers");
   const { cluster } = overview;
   return (

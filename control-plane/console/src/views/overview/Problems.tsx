@@ -47,7 +47,10 @@ export function Problems({ overview }: { overview: Overview }) {
     <Card title="Needs attention" description={count} actions={more} flush>
       <ul className="list">
         {shown.map((problem) => (
-          <Item key={`${problem.kind} ${problem.namespace}/${problem.name}`} problem={problem} />
+          <Item
+            key={`${problem.kind} ${problem.namespace}/${problem.name} ${problem.status?.reason}`}
+            problem={problem}
+          />
         ))}
       </ul>
     </Card>

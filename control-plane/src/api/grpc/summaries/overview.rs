@@ -66,7 +66,11 @@ pub fn summarize(reader: &Reader<'_>, _: &api::OverviewRequest) -> Result<Overvi
     Ok(Overview {
         nodes: Some(tally(nodes.iter().map(|(_, condition)| *condition))),
         applications: Some(tally(applications.iter().map(|(_, application)| application.worst.1))),
-        services: Some(tally(services().map(|(_, condition)| condition))),
+        services: Some(tally(
+            services()
+                .filter(|(id, _)| !is_run(state, *id))
+                .map(|(_, condition)| condition),
+        )),
         replicas: Some(replicas),
         capacity: Some(total),
         reserved: Some(reserved),
@@ -76,6 +80,11 @@ pub fn summarize(reader: &Reader<'_>, _: &api::OverviewRequest) -> Result<Overvi
         events: events::newest(reader, EVENTS_MAX),
         ..Overview::default()
     })
+}
+
+/// Returns whether a service is a run of a cron job, which users do not count as one.
+fn is_run(state: &State, id: ServiceId) -> bool {
+    state.service(id).is_some_and(|service| service.owner.is_some())
 }
 
 /// Puts the problems of the servers first. They are not part of the state.

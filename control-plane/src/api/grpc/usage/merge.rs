@@ -1,5 +1,8 @@
 //! Adds up the histories of several nodes, and states what the sums lack.
 
+use std::collections::BTreeSet;
+
+use gantry_model::requests::{REQUEST_VALUES, RequestCounts};
 use gantry_model::{DurationMs, Timestamp};
 use gantry_proto::api::{UsageAxis, UsageCoverage};
 use gantry_proto::internal::UsageSums;
@@ -17,8 +20,10 @@ const JOIN_TOLERANCE: DurationMs = DurationMs::secs(60);
 pub(super) struct Merged {
     pub(super) axis: UsageAxis,
     pub(super) coverage: UsageCoverage,
-    /// The three values of each interval, unless it is unknown.
-    sums: Vec<Option<[f64; 3]>>,
+    /// Whether a node has lost the start of its history in memory.
+    pub(super) lacks_start: bool,
+    /// The values of each interval, unless it is unknown. Requests have the most.
+    sums: Vec<Option<[u64; REQUEST_VALUES]>>,
 }
 
 impl Merged {
@@ -41,6 +46,7 @@ impl Merged {
         Self {
             axis,
             coverage: UsageCoverage::default(),
+            lacks_start: false,
             sums: vec![None; count as usize],
         }
     }
@@ -67,23 +73,28 @@ impl Merged {
     /// Adds the history of a node. Returns `false` if it lacks only the last interval.
     fn add(&mut self, name: &str, joined_at: Timestamp, reply: &UsageSums) -> bool {
         let count = self.sums.len();
-        let (intervals, _) = reply.values.as_chunks::<3>();
+        let intervals = reply.values.chunks_exact(reply.width.max(3) as usize);
         let first = (reply.first as usize).min(count);
         let end = (first + intervals.len()).min(count);
-        for (sums, values) in self.sums.iter_mut().skip(first).zip(intervals) {
-            for (sum, value) in sums.get_or_insert_default().iter_mut().zip(values) {
-                *sum += *value as f64;
+        let unmeasured = BTreeSet::from_iter(reply.unmeasured.iter().copied());
+        for (index, (sums, values)) in (0..).zip(self.sums.iter_mut().skip(first).zip(intervals)) {
+            if !unmeasured.contains(&index) {
+                let sums = sums.get_or_insert_default().iter_mut();
+                sums.zip(values)
+                    .for_each(|(sum, value)| *sum = sum.saturating_add(*value));
             }
         }
         self.coverage.nodes_covered += 1;
         let step_ms = u64::from(self.axis.step_ms);
         let length = |intervals: usize| DurationMs(intervals as u64 * step_ms);
-        if first > 0 && Timestamp(self.axis.first_ms).after(length(first)) > joined_at.after(JOIN_TOLERANCE) {
+        let begins_at = Timestamp(self.axis.first_ms).after(length(first));
+        if first > 0 && begins_at > joined_at.after(JOIN_TOLERANCE + length(1)) {
             let minutes = length(count - first).0.div_ceil(60_000).max(1);
-            let reason = "its agent has restarted, or its history is at the size limit";
-            self.coverage
-                .gaps
-                .push(format!("node {name} has only the last {minutes} min: {reason}"));
+            self.lacks_start = true;
+            self.coverage.gaps.push(match self.axis.step_ms > super::STEP_MS {
+                true => format!("the history of node {name} covers only the last {}", DurationMs::secs(60 * minutes)),
+                false => format!("node {name} has only the last {minutes} min: its agent has restarted, or its history is at the size limit"),
+            });
         } else if end + 1 < count {
             let seconds = length(count - end).0 / 1000;
             self.coverage
@@ -93,12 +104,31 @@ impl Merged {
         end + 1 != count
     }
 
-    /// Returns each of the three values over time, multiplied by its factor. An unknown value is NaN.
-    pub(super) fn columns(&self, factors: [f64; 3]) -> [Vec<f64>; 3] {
-        std::array::from_fn(|column| {
-            let value = |sums: &Option<[f64; 3]>| sums.map_or(f64::NAN, |sums| sums[column] * factors[column]);
-            self.sums.iter().map(value).collect()
-        })
+    /// Returns one of the values over time, multiplied by a factor. An unknown value is NaN.
+    pub(super) fn column(&self, column: usize, factor: f64) -> Vec<f64> {
+        let value = |sums: &Option<[u64; REQUEST_VALUES]>| sums.map_or(f64::NAN, |sums| sums[column] as f64 * factor);
+        self.sums.iter().map(value).collect()
+    }
+
+    /// Returns one of the counts per second. The last interval may not have ended by `now`.
+    pub(super) fn rates(&self, column: usize, now: Timestamp) -> Vec<f64> {
+        let step_ms = u64::from(self.axis.step_ms);
+        let mut rates = self.column(column, 1000.0 / step_ms as f64);
+        let end_ms = self.axis.first_ms + step_ms * (rates.len() as u64).saturating_sub(1);
+        let elapsed_ms = step_ms.saturating_sub(end_ms.saturating_sub(now.0));
+        if let Some(last) = rates.last_mut() {
+            *last *= step_ms as f64 / elapsed_ms.max(1000) as f64;
+        }
+        rates
+    }
+
+    /// Returns a quantile of the latency over time, in milliseconds.
+    pub(super) fn latencies(&self, share: f64) -> Vec<f64> {
+        let quantile = |sums: &[u64; REQUEST_VALUES]| RequestCounts::from_values(sums).quantile_ms(share);
+        self.sums
+            .iter()
+            .map(|sums| sums.as_ref().map_or(f64::NAN, quantile))
+            .collect()
     }
 }
 
@@ -113,7 +143,11 @@ mod tests {
 
     fn sums(first: u32, values: &[u64]) -> Result<UsageSums, UsageError> {
         let values = values.iter().flat_map(|value| [*value, 0, 0]).collect();
-        Ok(UsageSums { first, values })
+        Ok(UsageSums {
+            first,
+            values,
+            ..UsageSums::default()
+        })
     }
 
     /// Merges four intervals from 1000 s on, and returns their doubled values.
@@ -124,7 +158,7 @@ mod tests {
         };
         let mut merged = Merged::new(axis, 4);
         merged.add_all(replies);
-        let [values, _, _] = merged.columns([2.0; 3]);
+        let values = merged.column(0, 2.0);
         (format!("{values:?}"), merged.coverage)
     }
 
@@ -161,7 +195,7 @@ mod tests {
     #[test]
     fn replies_and_reasons_are_bounded() {
         let mut replies = vec![(("a", OLD), sums(0, &[1; 100])), (("b", OLD), sums(u32::MAX, &[1]))];
-        replies.extend(vec![(("c", OLD), Err(UsageError::Timeout)); 20]);
+        replies.extend(vec![(("c", OLD), Err(UsageError::NodeRemoved)); 20]);
         let (values, coverage) = merge(replies);
         assert_eq!(
             (values.as_str(), coverage.gaps.len()),

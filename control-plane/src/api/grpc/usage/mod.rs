@@ -6,16 +6,21 @@
 mod agents;
 mod expiring;
 mod merge;
+mod requests;
 mod selection;
+mod window;
 
 use std::sync::Arc;
 
 use futures::future::join_all;
-use gantry_model::{ApiError, DurationMs, NodeId, Timestamp};
+use gantry_auth::resource::{EVENTS, METRICS, NODES, SERVICES};
+use gantry_auth::{Scope, verb};
+use gantry_model::requests::REQUEST_VALUES;
+use gantry_model::{ApiError, DurationMs, Name, NodeId, ObjectRef, Timestamp};
 use gantry_proto::api::usage_server::Usage;
 use gantry_proto::api::{
-    ListNodeUsageReply, ListNodeUsageRequest, MeasuredNode, ResourceHistory, ResourceHistoryRequest, TrafficHistory,
-    TrafficHistoryRequest, UsageAxis,
+    ListNodeUsageReply, ListNodeUsageRequest, ListProblemsReply, ListProblemsRequest, MeasuredNode, RequestStatistics,
+    ResourceHistory, ResourceHistoryRequest, TrafficHistory, TrafficHistoryRequest, UsageMark,
 };
 use gantry_proto::internal::UsageQuery;
 use gantry_rpc::keyed_limiter::KeyedLimiter;
@@ -25,13 +30,16 @@ use tonic::Request;
 
 use self::agents::UsageError;
 use super::{RpcResult, respond};
-use crate::context::Context;
 use crate::context::current_call::Call;
+use crate::context::history_start::history_start;
+use crate::context::{Context, lookup};
 use crate::operations::advice::Peaks;
+use crate::operations::health;
 use agents::Agents;
 use expiring::Expiring;
 use merge::Merged;
 use selection::Selection;
+use window::Window;
 
 /// Maximum number of nodes that one request calls, as `usage.proto` states it.
 const NODES_MAX: usize = 64;
@@ -40,23 +48,24 @@ const NODES_MAX: usize = 64;
 const COLLECTIONS_MAX: usize = 16;
 const COLLECTIONS_PER_USER_MAX: usize = 8;
 
-/// Maximum number of cached replies of each kind. A history has 9 KiB.
+/// Maximum number of cached replies of each kind. A history has up to 32 KiB.
 const REPLIES_MAX: usize = 128;
 
 /// The longest name of any object: that of a DNS subdomain.
 const NAME_BYTES_MAX: usize = 253;
 
-/// The resolutions and lengths that agents record.
+/// The resolution of what agents have in memory.
 const STEP_MS: u32 = 10_000;
-const WINDOW_SECONDS_MAX: u32 = 3600;
-const FINE_STEP_MS: u32 = 2000;
-const FINE_WINDOW_SECONDS_MAX: u32 = 600;
 
 /// An interval is requested this long after its end, when agents have recorded it.
 const RECORDING_DELAY_MS: u64 = 1000;
 
 /// A reply is reused for at least this long per node that was called. At 0.1 ms of CPU per call, a chart costs under 0.1 % of a core.
 const REUSE_PER_NODE_MS: u64 = 150;
+
+/// How long the totals of requests are reused, and the interval at which a page should ask for them. Nodes read their disks for them.
+const STATISTICS_REUSE: DurationMs = DurationMs::secs(2);
+const STATISTICS_REFRESH_MS: u32 = 30_000;
 
 /// A reply that concurrent and later requests share, and the time until which they do.
 type Shared<T> = Arc<OnceCell<(T, Timestamp)>>;
@@ -66,9 +75,10 @@ pub struct UsageService {
     context: Arc<Context>,
     agents: Agents,
     collections: KeyedLimiter,
-    /// By the encoded request.
+    /// By [`cache_key`].
     resources: Expiring<Vec<u8>, Shared<ResourceHistory>>,
     traffic: Expiring<Vec<u8>, Shared<TrafficHistory>>,
+    requests: Expiring<Vec<u8>, Shared<RequestStatistics>>,
     nodes: Expiring<NodeId, Shared<MeasuredNode>>,
 }
 
@@ -81,69 +91,161 @@ impl UsageService {
             collections: KeyedLimiter::new(COLLECTIONS_MAX, COLLECTIONS_PER_USER_MAX),
             resources: Expiring::new(REPLIES_MAX),
             traffic: Expiring::new(REPLIES_MAX),
+            requests: Expiring::new(REPLIES_MAX),
             nodes: Expiring::new(4 * NODES_MAX),
             context,
         }
     }
 
     async fn resource_history(&self, request: ResourceHistoryRequest) -> Result<ResourceHistory, ApiError> {
-        let window_seconds = window_seconds(request.window_seconds)?;
+        let mut window = Window::new(request.window_seconds)?;
         check_lengths(&[&request.namespace, &request.service, &request.replica, &request.node])?;
+        if request.revision > 0 {
+            window = window.stored();
+        }
+        if window.is_stored() && !request.replica.is_empty() {
+            let error = ApiError::invalid("replica", "has a history of one hour, which is not by revision");
+            return Err(error.hint("select its service instead"));
+        }
+        let since = self.history_start(&request.namespace, window);
         let collect = async {
-            let selection = Selection::of_resources(&self.context.raft.state(), &request)?;
-            let (merged, until) = self.collect(selection, window_seconds, STEP_MS).await?;
-            let [cpu_millis, memory_bytes, replicas] = merged.columns([1.0, 1024.0, 1.0]);
+            let mut selection = Selection::of_resources(&self.context.raft.state(), &request)?;
+            selection.query.namespace_since_ms = since.0;
+            let (merged, until) = self.collect(&selection, window).await?;
             let reply = ResourceHistory {
                 axis: Some(merged.axis),
-                cpu_millis,
-                memory_bytes,
-                replicas,
+                cpu_millis: merged.column(0, 1.0),
+                memory_bytes: merged.column(1, 1024.0),
+                replicas: merged.column(2, 1.0),
+                throttled_millis: merged.column(3, 1.0),
+                volume_bytes: merged.column(4, 1024.0),
+                restarts: merged.column(5, 1.0),
                 coverage: Some(merged.coverage),
-                refresh_after_ms: 0,
+                ..ResourceHistory::default()
             };
             Ok((reply, until))
         };
-        let (reply, refresh_after_ms) = self.reuse(&self.resources, request.encode_to_vec(), collect).await?;
+        let (reply, refresh_after_ms) = self.reuse(&self.resources, cache_key(&request, since), collect).await?;
         Ok(ResourceHistory {
             refresh_after_ms,
+            marks: self.marks(&request, window, since)?,
             ..reply
         })
     }
 
-    async fn traffic_history(&self, request: TrafficHistoryRequest) -> Result<TrafficHistory, ApiError> {
-        let window_seconds = window_seconds(request.window_seconds)?;
-        check_lengths(&[&request.namespace, &request.service])?;
-        let step_ms = if window_seconds <= FINE_WINDOW_SECONDS_MAX {
-            FINE_STEP_MS
-        } else {
-            STEP_MS
+    /// Returns none to a caller who may not read the events.
+    fn marks(
+        &self,
+        request: &ResourceHistoryRequest,
+        window: Window,
+        since: Timestamp,
+    ) -> Result<Vec<UsageMark>, ApiError> {
+        let state = self.context.raft.state();
+        let may_read = Call::required()?.may(&state, verb::LIST, EVENTS, Scope::of(&request.namespace));
+        let Some(namespace) = Name::new(request.namespace.as_str()).ok().filter(|_| may_read) else {
+            return Ok(Vec::new());
         };
+        let service = lookup::service(&state, &request.namespace, &request.service).ok();
+        let start = Timestamp(self.context.env.now().0.saturating_sub(window.length().0));
+        let marks = gantry_reconcile::marks(&state, &namespace, service, start.max(since));
+        let to_proto = |mark: gantry_reconcile::Mark| UsageMark {
+            at_ms: mark.at.0,
+            text: mark.text,
+            revision: mark.revision,
+        };
+        Ok(marks.into_iter().map(to_proto).collect())
+    }
+
+    async fn traffic_history(&self, request: TrafficHistoryRequest) -> Result<TrafficHistory, ApiError> {
+        let window = Window::new(request.window_seconds)?;
+        let window = if request.revision > 0 {
+            window.stored()
+        } else {
+            window.for_traffic()
+        };
+        check_lengths(&[&request.namespace, &request.service])?;
+        let since = self.history_start(&request.namespace, window);
         let collect = async {
-            let selection = Selection::of_traffic(&self.context.raft.state(), &request)?;
-            let Some(selection) = selection else {
-                return Ok((
-                    TrafficHistory::default(),
-                    next_interval(self.context.env.now(), STEP_MS),
-                ));
+            let now = self.context.env.now();
+            let Some(mut selection) = Selection::of_traffic(&self.context.raft.state(), &request)? else {
+                return Ok((TrafficHistory::default(), next_interval(now, STEP_MS)));
             };
-            let (merged, until) = self.collect(selection, window_seconds, step_ms).await?;
-            let [requests, client_errors, server_errors] = merged.columns([1000.0 / f64::from(step_ms); 3]);
+            selection.query.namespace_since_ms = since.0;
+            let (merged, until) = self.collect(&selection, window).await?;
             let reply = TrafficHistory {
                 axis: Some(merged.axis),
-                requests,
-                client_errors,
-                server_errors,
+                requests: merged.rates(0, now),
+                client_errors: merged.rates(1, now),
+                server_errors: merged.rates(2, now),
+                p50_ms: merged.latencies(0.5),
+                p95_ms: merged.latencies(0.95),
                 coverage: Some(merged.coverage),
                 refresh_after_ms: 0,
                 is_routed: true,
             };
             Ok((reply, until))
         };
-        let (reply, refresh_after_ms) = self.reuse(&self.traffic, request.encode_to_vec(), collect).await?;
+        let (reply, refresh_after_ms) = self.reuse(&self.traffic, cache_key(&request, since), collect).await?;
         Ok(TrafficHistory {
             refresh_after_ms,
             ..reply
         })
+    }
+
+    async fn request_statistics(&self, request: TrafficHistoryRequest) -> Result<RequestStatistics, ApiError> {
+        let window = Window::new(request.window_seconds)?.stored();
+        check_lengths(&[&request.namespace, &request.service])?;
+        let since = self.history_start(&request.namespace, window);
+        let collect = async {
+            let selection = Selection::of_traffic(&self.context.raft.state(), &request)?.unwrap_or_default();
+            let _turn = self.collections.acquire(&Call::required()?.authenticated).await;
+            let now = self.context.env.now();
+            let query = UsageQuery {
+                namespace_since_ms: since.0,
+                ..query_of(&selection, window, now)
+            };
+            let mut calls = Vec::new();
+            for node in &selection.nodes {
+                calls.push(self.agents.requests(node, query.clone()));
+            }
+            Ok((
+                requests::merge(&selection, join_all(calls).await),
+                now.after(STATISTICS_REUSE),
+            ))
+        };
+        let (reply, _) = self.reuse(&self.requests, cache_key(&request, since), collect).await?;
+        Ok(RequestStatistics {
+            refresh_after_ms: STATISTICS_REFRESH_MS,
+            ..reply
+        })
+    }
+
+    async fn problems(&self, request: ListProblemsRequest) -> Result<ListProblemsReply, ApiError> {
+        let call = Call::required()?;
+        let state = self.context.raft.state();
+        let is_selected = |object: &ObjectRef| match object.namespace.as_str() {
+            "" => request.namespace.is_empty() && call.may(&state, verb::LIST, NODES, Scope::Shared),
+            own => {
+                (request.namespace.is_empty() || request.namespace == own)
+                    && call.may(&state, verb::GET, SERVICES, Scope::of(own))
+            }
+        };
+        let symptoms = health::symptoms(&self.context, is_selected).await;
+        Ok(ListProblemsReply {
+            problems: symptoms.into_iter().map(health::to_problem).collect(),
+            refresh_after_ms: STEP_MS,
+        })
+    }
+
+    fn history_start(&self, namespace: &str, window: Window) -> Timestamp {
+        let slack = DurationMs(window.stored().step_ms.into());
+        history_start(
+            &self.context.raft.state(),
+            namespace,
+            METRICS,
+            slack,
+            self.context.env.now(),
+        )
     }
 
     async fn node_usage(&self, request: ListNodeUsageRequest) -> Result<ListNodeUsageReply, ApiError> {
@@ -214,37 +316,34 @@ impl UsageService {
     }
 
     /// Returns the sums of the selected nodes, and the time until which they are reused.
-    async fn collect(
-        &self,
-        selection: Selection,
-        window_seconds: u32,
-        step_ms: u32,
-    ) -> Result<(Merged, Timestamp), ApiError> {
+    async fn collect(&self, selection: &Selection, window: Window) -> Result<(Merged, Timestamp), ApiError> {
         let _turn = self.collections.acquire(&Call::required()?.authenticated).await;
         let now = self.context.env.now();
-        let count = (window_seconds * 1000).div_ceil(step_ms);
-        let next = next_interval(now, step_ms);
-        let axis = UsageAxis {
-            first_ms: next
-                .millis()
-                .saturating_sub(RECORDING_DELAY_MS + u64::from(count * step_ms)),
-            step_ms,
+        let mut merged = self.sum(selection, window, now).await;
+        // An agent that has restarted has the start of the hour only on its disk.
+        if merged.lacks_start && !window.is_stored() && !window.is_short() && selection.query.replica.is_empty() {
+            let stored = self.sum(selection, window.stored(), now).await;
+            if stored.coverage.gaps.len() < merged.coverage.gaps.len() {
+                merged = stored;
+            }
+        }
+        // Selecting among more nodes than the limit has its own cost.
+        let cost = if selection.is_limited() {
+            NODES_MAX
+        } else {
+            selection.nodes.len()
         };
-        let query = UsageQuery {
-            axis: Some(axis),
-            count,
-            now_ms: now.millis(),
-            ..selection.query.clone()
-        };
+        let next = next_interval(now, window.step_ms.min(STEP_MS));
+        Ok((merged, next.max(now.after(DurationMs(REUSE_PER_NODE_MS * cost as u64)))))
+    }
+
+    async fn sum(&self, selection: &Selection, window: Window, now: Timestamp) -> Merged {
+        let query = query_of(selection, window, now);
         let mut calls = Vec::new();
         for node in &selection.nodes {
             calls.push(self.agents.sum(node, query.clone()));
         }
-        let sums = join_all(calls).await;
-        // Selecting among more nodes than the limit has its own cost.
-        let cost = if selection.is_limited() { NODES_MAX } else { sums.len() };
-        let until = next.max(now.after(DurationMs(REUSE_PER_NODE_MS * cost as u64)));
-        Ok((Merged::of(&selection, axis, count, sums), until))
+        Merged::of(selection, window.axis(now), window.count(), join_all(calls).await)
     }
 
     /// Returns the cached reply, or else that of `compute`, and the milliseconds for which it remains cached.
@@ -282,14 +381,18 @@ fn check_lengths(names: &[&String]) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn window_seconds(requested: u32) -> Result<u32, ApiError> {
-    match requested {
-        0 => Ok(WINDOW_SECONDS_MAX),
-        1..=WINDOW_SECONDS_MAX => Ok(requested),
-        _ => {
-            let reason = format!("is {requested}, but the maximum is {WINDOW_SECONDS_MAX}");
-            Err(ApiError::invalid("window_seconds", reason).hint("use Prometheus for a longer history"))
-        }
+/// Callers who may read a namespace from different times on share no reply.
+fn cache_key(request: &impl Message, since: Timestamp) -> Vec<u8> {
+    [&since.0.to_le_bytes()[..], &request.encode_to_vec()].concat()
+}
+
+fn query_of(selection: &Selection, window: Window, now: Timestamp) -> UsageQuery {
+    UsageQuery {
+        axis: Some(window.axis(now)),
+        count: window.count(),
+        now_ms: now.millis(),
+        width: REQUEST_VALUES as u32,
+        ..selection.query.clone()
     }
 }
 
@@ -307,6 +410,14 @@ impl Usage for UsageService {
 
     async fn get_traffic_history(&self, request: Request<TrafficHistoryRequest>) -> RpcResult<TrafficHistory> {
         respond(self.traffic_history(request.into_inner()).await)
+    }
+
+    async fn get_request_statistics(&self, request: Request<TrafficHistoryRequest>) -> RpcResult<RequestStatistics> {
+        respond(self.request_statistics(request.into_inner()).await)
+    }
+
+    async fn list_problems(&self, request: Request<ListProblemsRequest>) -> RpcResult<ListProblemsReply> {
+        respond(self.problems(request.into_inner()).await)
     }
 
     async fn list_node_usage(&self, request: Request<ListNodeUsageRequest>) -> RpcResult<ListNodeUsageReply> {

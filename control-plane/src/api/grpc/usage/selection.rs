@@ -51,6 +51,7 @@ impl Selection {
         let mut query = UsageQuery {
             namespace: request.namespace.clone(),
             replica: request.replica.clone(),
+            revision: request.revision,
             ..UsageQuery::default()
         };
         let services: Vec<&Service> = match (&namespace, service) {
@@ -58,8 +59,13 @@ impl Selection {
             (Some(namespace), None) => state.services_in(namespace).collect(),
             (None, _) => Vec::new(),
         };
-        if service.is_some() {
+        if let Some(service) = service {
             query.names = services.iter().map(|service| service.name.to_string()).collect();
+            query
+                .cron_jobs
+                .extend(service.spec.cron.is_some().then(|| service.name.to_string()));
+        } else if request.revision > 0 {
+            return Err(ApiError::invalid("revision", "requires a service"));
         }
         if !request.replica.is_empty() {
             let id: ReplicaId = request
@@ -86,6 +92,9 @@ impl Selection {
     /// Returns `None` if no ingress rule leads to the selection.
     pub(super) fn of_traffic(state: &State, request: &TrafficHistoryRequest) -> Result<Option<Self>, ApiError> {
         let (namespace, service) = resolve(state, &request.namespace, &request.service)?;
+        if service.is_none() && request.revision > 0 {
+            return Err(ApiError::invalid("revision", "requires a service"));
+        }
         let names = service
             .map(|service| routed_frontends(state, service))
             .unwrap_or_default();
@@ -108,6 +117,7 @@ impl Selection {
             is_traffic: true,
             namespace: request.namespace.clone(),
             names,
+            revision: request.revision,
             ..UsageQuery::default()
         };
         let ingress_nodes = state

@@ -122,6 +122,7 @@ calls! {
     revoke_registry_token(RevokeRegistryTokenRequest) -> api::RevokeTokensReply, NonIdempotent;
     list_images(Empty) -> api::ImageCatalog, Idempotent;
     logs(LogsRequest) -> Streaming<api::LogRecord>, Idempotent;
+    purge_logs(PurgeLogsRequest) -> api::PurgeLogsReply, Idempotent;
     export_image(ExportImageRequest) -> Streaming<api::Chunk>, Idempotent;
     remove_image(RemoveImageRequest) -> api::RemoveImageReply, Idempotent;
     set_tags(SetTagsRequest) -> api::Empty, Idempotent;
@@ -175,6 +176,17 @@ calls! {
     summaries: SummariesCalls, connect_summaries;
     watch_routes(SummariesRequest) -> Streaming<api::RouteSummaries>, Idempotent;
     watch_url(UrlRequest) -> Streaming<api::UrlExplanation>, Idempotent;
+}
+
+fn connect_usage(channel: BearerChannel) -> api::usage_client::UsageClient<BearerChannel> {
+    api::usage_client::UsageClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX)
+}
+
+calls! {
+    usage: UsageCalls, connect_usage;
+    get_resource_history(ResourceHistoryRequest) -> api::ResourceHistory, Idempotent;
+    get_request_statistics(TrafficHistoryRequest) -> api::RequestStatistics, Idempotent;
+    list_problems(ListProblemsRequest) -> api::ListProblemsReply, Idempotent;
 }
 
 fn connect_keys(channel: BearerChannel) -> KeysClient<BearerChannel> {

@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::Args;
-use gantry_agent::{AGENT_PORT, AgentConfig, EvictionConfig, IngressConfig, Join};
+use gantry_agent::{AGENT_PORT, AgentConfig, EvictionConfig, HistoryConfig, IngressConfig, Join};
+use gantry_cli_library::output::age;
 use gantry_cli_library::{Outcome, address};
 use gantry_client::{AGENT_RUN_DIR, DOCKER_SOCKET};
 use gantry_control_plane::SERVER_PORT;
@@ -108,6 +109,12 @@ pub struct NodeArgs {
     /// How long the node gets no new replicas after an eviction
     #[arg(long, value_name = "DURATION", default_value_t = EvictionConfig::default().transition_period)]
     eviction_transition_period: DurationMs,
+    /// How long logs and measurements are kept
+    #[arg(long, value_name = "DURATION", default_value_t = HistoryConfig::default().retention, value_parser = age::parse_duration)]
+    history_retention: DurationMs,
+    /// Disk space for those [default: a tenth of the file system]
+    #[arg(long, value_name = "SIZE")]
+    history_size: Option<ByteSize>,
     /// HTTP listen address of the ingress, or `off`
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "[::]:80")]
     ingress_http: OptionalAddress,
@@ -211,6 +218,10 @@ impl NodeArgs {
                 is_enabled: !self.no_eviction,
                 disk_delay: self.disk_eviction_delay,
                 transition_period: self.eviction_transition_period,
+            },
+            history: HistoryConfig {
+                retention: self.history_retention,
+                size_max: self.history_size,
             },
             ingress: IngressConfig {
                 http: self.ingress_http.0,

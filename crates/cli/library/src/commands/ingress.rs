@@ -5,19 +5,26 @@ mod maintenance;
 use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
+use gantry_auth::{resource, verb};
 use gantry_client::{Client, Engine};
+use gantry_env::{Env, System};
 use gantry_model::object::NodeStatus;
 use gantry_model::resource::{Attachment, Kind, Spec};
 use gantry_model::spec::{IngressRule, IngressTls, Maintenance};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
 use gantry_proto::api::Empty;
 use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::output::{self, Table};
+use crate::output::{self, Format, Table};
+use crate::values::parse_time;
 use crate::workflows::endpoints::{gateways, path};
 use crate::workflows::resources::namespace_of;
+use crate::workflows::usage;
+
+/// The time that `stats` covers without `--since`.
+const DEFAULT_WINDOW: DurationMs = DurationMs::secs(3600);
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -27,15 +34,24 @@ pub enum Command {
     /// Start or end the maintenance of a site
     #[command(subcommand)]
     Maintenance(maintenance::Command),
-    /// Show request counts and latencies per node and rule
+    /// Show requests, errors and latency by service and revision, and the slowest and most failing paths
     Stats(StatsArgs),
 }
 
 // Arguments of `gantry ingress stats`.
 #[derive(Debug, Args)]
 pub struct StatsArgs {
-    /// Only show statistics for this node
-    #[arg(long, value_name = "NODE")]
+    /// Services to show [default: all that you may read]
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    /// Count the requests since a timestamp or a relative duration, up to 14d [default: 1h]
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    since: Option<Timestamp>,
+    /// Show each node's counters by rule instead, since its ingress started
+    #[arg(long, conflicts_with_all = ["services", "since"])]
+    rules: bool,
+    /// Like --rules, for one node
+    #[arg(long, value_name = "NODE", conflicts_with_all = ["services", "since"])]
     node: Option<String>,
 }
 
@@ -44,7 +60,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
     match command {
         Command::Ls => list(global).await,
         Command::Maintenance(command) => maintenance::run(global, command).await,
-        Command::Stats(args) => stats(global, args.node).await,
+        Command::Stats(args) => stats(global, args).await,
     }
 }
 
@@ -141,7 +157,28 @@ fn certificate(tls: &IngressTls) -> String {
     tls.secret.source.to_string()
 }
 
-async fn stats(global: &Global, node: Option<String>) -> Outcome {
+async fn stats(global: &Global, args: StatsArgs) -> Outcome {
+    if args.rules || args.node.is_some() || is_script_of_first_release(global, &args).await? {
+        return rule_counters(global, args.node).await;
+    }
+    let since = args
+        .since
+        .unwrap_or_else(|| Timestamp(System.now().0.saturating_sub(DEFAULT_WINDOW.0)));
+    usage::requests(global, &args.services, since).await
+}
+
+/// Returns whether the command printed structured output in 0.1.0. Its shape stays, because scripts read it.
+async fn is_script_of_first_release(global: &Global, args: &StatsArgs) -> Result<bool, ApiError> {
+    if matches!(global.output, Format::Table | Format::Wide) || args.since.is_some() || !args.services.is_empty() {
+        return Ok(false);
+    }
+    Client::open(global)
+        .await?
+        .is_allowed(verb::CREATE, resource::NODES_PROXY)
+        .await
+}
+
+async fn rule_counters(global: &Global, node: Option<String>) -> Outcome {
     let names = match node {
         Some(name) => vec![name],
         None => ready_nodes(global).await?,

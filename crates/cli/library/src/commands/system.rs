@@ -15,7 +15,7 @@ use crate::workflows::{disk_usage, networks, status, volumes};
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub enum Command {
-    /// Show disk usage on a node (alias for `gantry image du`)
+    /// Show the disk usage of all nodes, or of one in detail (alias for `gantry image du`)
     Df(disk_usage::UsageArgs),
     /// Show the servers, the leader and object counts (alias for `gantry cluster status`)
     Info,

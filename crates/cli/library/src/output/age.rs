@@ -2,7 +2,7 @@
 
 pub use gantry_docker::render::{duration as docker, time as precise};
 pub use gantry_doctor::age::{ago, short, since};
-use gantry_model::{DurationMs, Timestamp};
+use gantry_model::{DurationMs, Timestamp, UnitError};
 
 use crate::value_error::ValueError;
 
@@ -16,12 +16,23 @@ pub fn until(now: Timestamp, then: Timestamp) -> String {
     }
 }
 
-/// Parses an RFC 3339 time, or a duration before `now` such as `10m`.
+/// Parses one of Compose's durations, or whole days as [`short`] prints them: `14d`.
+///
+/// # Errors
+/// Fails if the text is neither.
+pub fn parse_duration(text: &str) -> Result<DurationMs, UnitError> {
+    match text.strip_suffix('d').map(str::parse::<u32>) {
+        Some(Ok(days)) => Ok(DurationMs(u64::from(days) * 86_400_000)),
+        _ => text.parse(),
+    }
+}
+
+/// Parses an RFC 3339 time, or a duration before `now` such as `10m` or `7d`.
 ///
 /// # Errors
 /// Fails if the text is neither.
 pub fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp, ValueError> {
-    if let Ok(duration) = text.parse::<DurationMs>() {
+    if let Ok(duration) = parse_duration(text) {
         return Ok(Timestamp(now.0.saturating_sub(duration.0)));
     }
     // Unix seconds, as printed by `date +%s` and `docker events`.
@@ -62,6 +73,7 @@ mod tests {
         ];
         for (ms, text) in ages {
             assert_eq!(short(DurationMs(ms)), text);
+            assert_eq!(parse_duration(text).map(short).as_deref(), Ok(text));
         }
         assert_eq!(ago(Timestamp(100_000), Timestamp(97_000)), "3s ago");
         assert_eq!(until(Timestamp(0), Timestamp(86_400_000)), "in 24h");

@@ -1,9 +1,12 @@
-//! Binds roles, and warns of the bindings that give access to the nodes.
+//! Binds roles, warns of the bindings that give access to the nodes, and finds what the caller may read.
 
 use std::fmt::Display;
 
+use gantry_auth::{resource, verb};
+use gantry_client::Client;
+use gantry_model::object::{Node, NodeStatus};
 use gantry_model::{ApiError, Name};
-use gantry_proto::api::{BindRoleRequest, BindRoleResponse};
+use gantry_proto::api::{BindRoleRequest, BindRoleResponse, ReviewAccessRequest};
 
 use super::resources::parse_name;
 use crate::args::Global;
@@ -39,4 +42,51 @@ pub fn warn_of_host_access(namespace: &impl Display) {
     output::note(&format!(
         "warning: namespace {namespace} is privileged: every user who may change or enter its workloads is root on every node"
     ));
+}
+
+/// Returns the namespaces in which a command reads `resource`: the selected one, or else an empty name for all, or else those in which
+/// the caller may. If there is none, the request for all fails with the reason.
+pub async fn readable_namespaces(global: &Global, client: &Client, resource: &str) -> Result<Vec<String>, ApiError> {
+    if global.namespace.is_some() || client.is_allowed(verb::GET, resource).await? {
+        return Ok(vec![global.namespace()]);
+    }
+    let mut readable = Vec::new();
+    for namespace in client.who_am_i().await?.namespaces {
+        let request = ReviewAccessRequest {
+            verb: verb::GET.to_string(),
+            resource: resource.to_string(),
+            namespace,
+            ..ReviewAccessRequest::default()
+        };
+        if client.access().review_access(&request).await?.allowed {
+            readable.push(request.namespace);
+        }
+    }
+    Ok(if readable.is_empty() {
+        vec![String::new()]
+    } else {
+        readable
+    })
+}
+
+/// Returns the nodes that a command about nodes covers, and warns of those that are down. It is `None` if the command addresses one
+/// agent: if the cluster has one node or does not respond, or the caller has no access to nodes.
+pub async fn all_nodes(global: &Global) -> Option<(Client, Vec<Node>)> {
+    let client = Client::open(global).await.ok()?;
+    client
+        .is_allowed(verb::CREATE, resource::NODES_PROXY)
+        .await
+        .ok()?
+        .then_some(())?;
+    let mut nodes = client.nodes().await.ok().filter(|nodes| nodes.len() > 1)?;
+    nodes.sort_by(|first, second| first.name.cmp(&second.name));
+    for down in nodes.extract_if(.., |node| node.status != NodeStatus::Ready) {
+        warn_of_missing_node(&down.name, "it is down");
+    }
+    Some((client, nodes))
+}
+
+/// Warns that the output lacks the part of a node.
+pub fn warn_of_missing_node(node: &str, reason: &str) {
+    output::note(&format!("warning: node {node} is missing: {reason}"));
 }

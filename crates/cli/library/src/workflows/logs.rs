@@ -1,18 +1,25 @@
-//! `gantry logs`: prints the logs of replicas and containers.
+//! `gantry logs`: prints, searches and purges the logs of replicas and containers.
+
+use std::collections::BTreeMap;
 
 use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
+use futures::stream::{self, StreamExt, TryStreamExt};
+use gantry_auth::resource::REPLICAS_LOG;
 use gantry_client::{Client, Engine, next_message};
-use gantry_model::{ReplicaId, Timestamp};
-use gantry_proto::api::{LogRecord, LogsRequest};
+use gantry_model::version::ClusterVersion;
+use gantry_model::{ApiError, ByteSize, ReplicaId, Timestamp};
+use gantry_proto::api::{LogFilter, LogRecord, LogsRequest, PurgeLogsRequest};
 use serde_json::json;
+use tonic::Streaming;
 
-use super::names;
+use super::{access, names};
 use crate::args::{Global, NodeArgs};
 use crate::complete;
 use crate::failure::Outcome;
 use crate::output::{self, Format, age, style};
-use crate::values::{parse_time, tail};
+use crate::prompt::confirm;
+use crate::values::{pairs, parse_time, tail};
 
 const STDERR: u32 = 2;
 
@@ -21,17 +28,32 @@ const STDERR: u32 = 2;
 pub struct LogsArgs {
     #[command(flatten)]
     node: NodeArgs,
-    /// Service, SERVICE.SLOT, replica ID or standalone container
+    /// Service, SERVICE.SLOT, replica ID or standalone container [default: the namespace, or all that you may read]
     #[arg(add = ArgValueCompleter::new(complete::replicas))]
-    object: String,
+    object: Option<String>,
+    /// Show only the lines that match a regular expression; case is ignored unless it has an upper-case letter
+    #[arg(short, long, value_name = "PATTERN", allow_hyphen_values = true)]
+    grep: Option<String>,
+    /// Treat the pattern as plain text
+    #[arg(short = 'F', long, requires = "grep")]
+    fixed_strings: bool,
+    /// Show only the JSON lines with this value, such as level=error or http.status=500
+    #[arg(long, value_name = "KEY=VALUE")]
+    field: Vec<String>,
+    /// Delete all logs of the service from the nodes
+    #[arg(long, requires = "object", conflicts_with_all = ["grep", "field", "follow", "since", "until", "tail", "container", "node", "removed"])]
+    purge: bool,
+    /// Do not prompt for confirmation of --purge
+    #[arg(long, requires = "purge")]
+    force: bool,
     /// Show the logs of this init container or sidecar
     #[arg(short, long, value_name = "NAME", default_value = "", hide_default_value = true)]
     container: String,
     /// Follow log output
     #[arg(short, long)]
     follow: bool,
-    /// Show the logs of replicas that were removed in the last hour, also of a deleted service
-    #[arg(long, conflicts_with = "follow")]
+    /// Show only the logs of replicas that no longer exist
+    #[arg(long, hide = true, conflicts_with = "follow")]
     removed: bool,
     /// Show logs since a timestamp or a relative duration, such as 10m
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
@@ -39,7 +61,7 @@ pub struct LogsArgs {
     /// Show logs before a timestamp or a relative duration
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     until: Option<Timestamp>,
-    /// Number of lines to show from the end of each slot's logs, or `all`
+    /// Number of lines to show from the end of each slot's logs (in a search, of each node's), or `all`
     #[arg(long, value_name = "LINES", default_value = "all", value_parser = tail, allow_negative_numbers = true)]
     tail: i64,
     /// Show timestamps
@@ -55,48 +77,201 @@ pub struct LogsArgs {
 
 /// Prints the logs.
 pub async fn run(global: &Global, args: &LogsArgs) -> Outcome {
-    let standalone = match args.removed {
-        true => None,
-        false => Engine::for_standalone(global, args.node.name(), &args.object).await?,
+    let mut request = args.to_request()?;
+    let Some(object) = &args.object else {
+        return print_namespaces(global, args, request).await;
     };
-    let (namespace, replica, container) = match standalone {
-        Some(_) => {
-            let (namespace, name) = global.qualified(&args.object);
-            (namespace, name, String::new())
-        }
-        None => names::container(global, &Client::open(global).await?, &args.object).await?,
+    if args.purge {
+        return purge(global, object, args.force).await;
+    }
+    if !args.removed
+        && let Some(engine) = Engine::for_standalone(global, args.node.name(), object).await?
+    {
+        (request.namespace, request.replica) = global.qualified(object);
+        return print(
+            global,
+            args,
+            Prefix::None,
+            vec![(String::new(), engine.logs(request).await?)],
+        )
+        .await;
+    }
+    let client = connect(global, &request).await?;
+    let container;
+    (request.namespace, request.replica, container) = names::container(global, &client, object).await?;
+    if request.container.is_empty() {
+        request.container = container;
+    }
+    let prefix = if is_single_replica(&request.replica) {
+        Prefix::None
+    } else {
+        Prefix::Replica
     };
-    let request = LogsRequest {
-        replica: replica.clone(),
-        follow: args.follow,
-        tail: args.tail,
-        since_ms: args.since.unwrap_or_default().0,
-        namespace,
-        until_ms: args.until.unwrap_or_default().0,
-        container: if args.container.is_empty() {
-            container
-        } else {
-            args.container.clone()
-        },
-        removed: args.removed,
-        ..LogsRequest::default()
+    let records = client.cluster().logs(&request).await?;
+    print(global, args, prefix, vec![(request.namespace, records)]).await
+}
+
+impl LogsArgs {
+    /// Returns the request without its object.
+    fn to_request(&self) -> Result<LogsRequest, ApiError> {
+        let filter = LogFilter {
+            pattern: self.grep.clone().unwrap_or_default(),
+            is_literal: self.fixed_strings,
+            fields: fields(&self.field)?,
+        };
+        Ok(LogsRequest {
+            follow: self.follow,
+            tail: self.tail,
+            since_ms: self.since.unwrap_or_default().0,
+            until_ms: self.until.unwrap_or_default().0,
+            container: self.container.clone(),
+            removed: self.removed,
+            history: !self.follow,
+            filter: (self.grep.is_some() || !self.field.is_empty()).then_some(filter),
+            ..LogsRequest::default()
+        })
+    }
+}
+
+fn fields(texts: &[String]) -> Result<BTreeMap<String, String>, ApiError> {
+    let fields = pairs("--field", texts)?;
+    if fields.len() < texts.len() || texts.iter().any(|text| !text.contains('=')) {
+        let error = ApiError::invalid("--field", "expected KEY=VALUE, and each key once");
+        return Err(error.hint("for alternatives, use --grep 'a|b'"));
+    }
+    Ok(fields)
+}
+
+/// Fails if the servers may be those of 0.1.0, which would ignore the filter.
+async fn connect(global: &Global, request: &LogsRequest) -> Result<Client, ApiError> {
+    let client = Client::open(global).await?;
+    if request.filter.is_some() && ClusterVersion(client.status().await?.version) < ClusterVersion::HISTORY {
+        let error = ApiError::conflict(
+            "a search in logs",
+            format!("needs cluster version {}", ClusterVersion::HISTORY),
+        );
+        return Err(error.hint("finish the upgrade; `gantry cluster status` shows how"));
+    }
+    Ok(client)
+}
+
+/// Prints the logs of the selected namespace, or of all that the caller may read.
+async fn print_namespaces(global: &Global, args: &LogsArgs, request: LogsRequest) -> Outcome {
+    if args.node.name().is_some() {
+        return Err(ApiError::invalid("--node", "requires a container")
+            .hint("name one, or leave out --node")
+            .into());
+    }
+    let client = connect(global, &request).await?;
+    let mut namespaces = access::readable_namespaces(global, &client, REPLICAS_LOG).await?;
+    if args.follow && namespaces == [""] {
+        namespaces = client
+            .namespaces("")
+            .await?
+            .into_iter()
+            .map(|namespace| namespace.name)
+            .collect();
+    }
+    let mut streams = Vec::new();
+    for namespace in namespaces {
+        let request = LogsRequest {
+            namespace: namespace.clone(),
+            ..request.clone()
+        };
+        streams.push((namespace, client.cluster().logs(&request).await?));
+    }
+    let prefix = if global.namespace.is_some() {
+        Prefix::Replica
+    } else {
+        Prefix::Namespace
     };
-    let is_single = standalone.is_some() || is_single_replica(&replica);
-    let mut stream = match standalone {
-        Some(engine) => engine.logs(request).await?,
-        None => Client::open(global).await?.cluster().logs(&request).await?,
+    print(global, args, prefix, streams).await
+}
+
+/// How much of its source precedes a line.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Prefix {
+    None,
+    Replica,
+    Namespace,
+}
+
+/// Prints streams, each with the namespace of its request. Unless they are followed, one comes after another.
+async fn print(
+    global: &Global,
+    args: &LogsArgs,
+    prefix: Prefix,
+    streams: Vec<(String, Streaming<LogRecord>)>,
+) -> Outcome {
+    let streams = streams
+        .into_iter()
+        .map(|(namespace, records)| records_in(namespace, records).boxed_local());
+    let mut records = match args.follow {
+        true => stream::select_all(streams).boxed_local(),
+        false => stream::iter(streams).flatten().boxed_local(),
     };
     let mut printer = Printer::new(global.output);
-    let prefix = (!args.no_prefix && !is_single).then(style::on_stdout);
+    let colored = (!args.no_prefix && prefix != Prefix::None).then(style::on_stdout);
     let mut is_empty = true;
-    while let Some(record) = next_message(&mut stream).await? {
-        printer.print(&record, &head(&record, prefix, args.timestamps))?;
-        is_empty = false;
+    while let Some(record) = records.try_next().await? {
+        let namespace = if prefix == Prefix::Namespace && colored.is_some() {
+            format!("{}/", record.namespace)
+        } else {
+            String::new()
+        };
+        printer.print(
+            &record,
+            &format!("{namespace}{}", head(&record, colored, args.timestamps)),
+        )?;
+        is_empty &= record.warning;
     }
-    if is_empty && args.removed {
-        output::note(&format!("no node retains logs of {}", args.object));
+    if is_empty && (args.removed || args.grep.is_some() || !args.field.is_empty()) {
+        output::note("no line matches");
     }
     Ok(())
+}
+
+fn records_in(
+    namespace: String,
+    records: Streaming<LogRecord>,
+) -> impl stream::Stream<Item = Result<LogRecord, ApiError>> {
+    let all = stream::try_unfold(records, async |mut records| {
+        Ok(next_message(&mut records).await?.map(|record| (record, records)))
+    });
+    all.map_ok(move |mut record: LogRecord| {
+        if record.namespace.is_empty() {
+            record.namespace.clone_from(&namespace);
+        }
+        record
+    })
+}
+
+async fn purge(global: &Global, object: &str, is_confirmed: bool) -> Outcome {
+    let client = Client::open(global).await?;
+    let (mut namespace, service) = names::service(global, &client, object).await?;
+    if namespace.is_empty() {
+        let found = client.service("", &service).await;
+        namespace = found
+            .map_err(|error| error.hint("name a deleted service as NAMESPACE/NAME"))?
+            .namespace
+            .to_string();
+    }
+    if !confirm(&format!("delete all logs of {namespace}/{service}?"), is_confirmed)? {
+        return Ok(());
+    }
+    let name = format!("{namespace}/{service}");
+    let reply = client
+        .cluster()
+        .purge_logs(&PurgeLogsRequest { namespace, service })
+        .await?;
+    output::emit(&format!("deleted {} of logs of {name}\n", ByteSize(reply.bytes)))?;
+    if reply.missing_nodes.is_empty() {
+        return Ok(());
+    }
+    let reason = format!("may remain on these nodes: {}", reply.missing_nodes.join("; "));
+    Err(ApiError::unavailable(format!("logs of {name}"), reason)
+        .hint("run the command again when they are back")
+        .into())
 }
 
 /// Returns whether the argument names a single replica, which makes a prefix redundant.
@@ -154,6 +329,7 @@ impl Printer {
                     "replica": record.replica, "node": record.node, "at_ns": record.at_ns,
                     "stream": if record.stream == STDERR { "stderr" } else { "stdout" },
                     "line": String::from_utf8_lossy(&record.line), "partial": record.partial,
+                    "namespace": record.namespace, "replica_id": record.replica_id, "revision": record.revision,
                 });
                 output::stream_item(
                     self.format,

@@ -30,5 +30,6 @@ pub mod stats;
 pub mod status;
 pub mod tokens;
 pub mod upload;
+pub mod usage;
 pub mod volumes;
 pub mod wait;

@@ -1,15 +1,16 @@
-//! `gantry cluster status` and `gantry system info`: the servers, the leader and the object counts.
+//! `gantry cluster status` and `gantry system info`: the servers, the leader, the object counts and the problems.
 
 use gantry_client::{Client, Config, Context};
-use gantry_model::ApiError;
+use gantry_env::{Env, System};
 use gantry_model::version::VersionRange;
+use gantry_model::{ApiError, Timestamp};
 use gantry_proto::Convert;
-use gantry_proto::api::{ClusterStatusReply, ServerStatus};
+use gantry_proto::api::{ClusterStatusReply, ListProblemsRequest, Problem, ServerStatus};
 use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::output::{self, Table};
+use crate::output::{self, Table, age};
 
 /// Prints the status, and fails without a quorum.
 pub async fn status(global: &Global) -> Outcome {
@@ -19,13 +20,67 @@ pub async fn status(global: &Global) -> Outcome {
         reply = client.status().await?;
     }
     if !reply.leader.is_empty() {
-        return show(global, &reply);
+        Context::from_status(&reply).update_servers(&Config::from(global));
+        let problems = problems(global, &client).await;
+        let mut json = status_json(&reply);
+        json["problems"] = problems.iter().map(problem_json).collect();
+        return global.print(&reply.name, &json, || {
+            format_status(&reply) + &format_problems(&problems, System.now())
+        });
     }
     // The list of servers may be out of date, so it is not saved.
     global.print(&reply.name, &status_json(&reply), || format_status(&reply))?;
     let reason = "no quorum: no server that responds has a leader with a majority of the servers";
     let hint = "bring back a majority of the servers; `gantry doctor` shows why they do not respond";
     Err(ApiError::unavailable("cluster", reason).hint(hint).into())
+}
+
+/// Returns what keeps clients from being served. The status must not fail for lack of it, as it would with servers of 0.1.0.
+async fn problems(global: &Global, client: &Client) -> Vec<Problem> {
+    let request = ListProblemsRequest {
+        namespace: global.namespace(),
+    };
+    match client.usage().list_problems(&request).await {
+        Ok(reply) => reply.problems,
+        Err(error) => {
+            output::note(&format!(
+                "warning: the problems of services are unknown: {}",
+                error.reason
+            ));
+            Vec::new()
+        }
+    }
+}
+
+fn object_of(problem: &Problem) -> String {
+    match problem.namespace.as_str() {
+        "" => format!("node {}", problem.name),
+        namespace => format!("service {namespace}/{}", problem.name),
+    }
+}
+
+fn problem_json(problem: &Problem) -> serde_json::Value {
+    let status = problem.status.clone().unwrap_or_default();
+    json!({
+        "object": object_of(problem), "problem": status.label, "reason": status.reason,
+        "since": age::precise(Timestamp(problem.since_ms)), "hint": problem.hint,
+    })
+}
+
+fn format_problems(problems: &[Problem], now: Timestamp) -> String {
+    let mut text = String::from(if problems.is_empty() { "" } else { "\nProblems:\n" });
+    for entry in problems {
+        let status = entry.status.clone().unwrap_or_default();
+        let since = age::ago(now, Timestamp(entry.since_ms));
+        text += &format!(
+            "  {}: {}, since {since}\n    {}\n    {}\n",
+            object_of(entry),
+            status.label,
+            status.reason,
+            entry.hint
+        );
+    }
+    text
 }
 
 /// Prints a status, and saves its servers in the context.

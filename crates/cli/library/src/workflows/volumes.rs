@@ -8,13 +8,14 @@ use gantry_model::container::Volume;
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::resource::{Kind, Resource, Spec};
 use gantry_model::volume_copy::CopyKind;
-use gantry_model::{ApiError, DurationMs, ErrorCode};
+use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode};
 use gantry_proto::api::{
     DeleteCsiVolumeRequest, DeletedVolume, ListVolumesRequest, RemoveVolumeRequest, VolumeDisposition, VolumeRequest,
 };
 use gantry_proto::{Convert, parse_id};
 use serde_json::{Value, json};
 
+use super::access::{all_nodes, readable_namespaces, warn_of_missing_node};
 use super::csi_volumes;
 use crate::args::Global;
 use crate::failure::Outcome;
@@ -43,24 +44,79 @@ pub fn docker(volume: &Volume) -> Value {
     })
 }
 
-/// Returns the details of a volume on the node.
+/// Returns the details of a volume on the named node, or else on each node that has one of this name.
 pub async fn fetch_details(global: &Global, node: Option<&str>, name: &str) -> Result<Vec<InspectedObject>, ApiError> {
-    if node.is_none()
-        && let Some(found) = csi_volumes::inspect(global, name).await
-    {
-        return Ok(vec![found]);
+    if node.is_none() {
+        if let Some(found) = csi_volumes::inspect(global, name).await {
+            return Ok(vec![found]);
+        }
+        if let Some((client, nodes)) = all_nodes(global).await {
+            return details_on_all(&Engine::relayed(&client).await?, &nodes, name).await;
+        }
     }
-    let engine = Engine::open(global, node).await?;
+    match details_on(&Engine::open(global, node).await?, name).await {
+        Err(denied) if denied.code == ErrorCode::Denied && node.is_none() => {
+            summarize(global, name).await?.ok_or(denied)
+        }
+        found => Ok(vec![found?]),
+    }
+}
+
+async fn details_on_all(any: &Engine, nodes: &[Node], name: &str) -> Result<Vec<InspectedObject>, ApiError> {
+    let calls = nodes.iter().map(async |node| details_on(&any.on(node.id), name).await);
+    let replies = futures::stream::iter(calls).buffered(CONCURRENT_NODES_MAX);
+    let mut found = Vec::new();
+    for (node, reply) in nodes.iter().zip(replies.collect::<Vec<_>>().await) {
+        match reply {
+            Ok(details) => found.push(details),
+            Err(error) if error.code == ErrorCode::NotFound => {}
+            Err(error) => warn_of_missing_node(&node.name, &error.reason),
+        }
+    }
+    let missing = || {
+        ApiError::not_found(format!("volume {name}"), "not found on any node")
+            .hint("run `gantry volume ls` to list volumes")
+    };
+    Some(found).filter(|found| !found.is_empty()).ok_or_else(missing)
+}
+
+/// Returns what the cluster shows of a volume to a caller without access to its node.
+async fn summarize(global: &Global, name: &str) -> Result<Option<Vec<InspectedObject>>, ApiError> {
+    let client = Client::open(global).await?;
+    let mut found = Vec::new();
+    for namespace in readable_namespaces(global, &client, Kind::Volume.plural()).await? {
+        for summary in client.volume_summaries(&namespace).await? {
+            if summary
+                .volume
+                .as_ref()
+                .is_some_and(|volume| volume.name_on_node == name)
+            {
+                let status = summary.status.unwrap_or_default();
+                found.push(InspectedObject {
+                    json: json!({
+                        "name": name, "node": summary.node, "size": summary.size_bytes.map(ByteSize),
+                        "size_limit": summary.size_limit_bytes.map(ByteSize), "status": status.label, "reason": status.reason,
+                    }),
+                    docker: json!({"Name": name, "Driver": "local", "Scope": "local"}),
+                    name: name.to_string(),
+                });
+            }
+        }
+    }
+    Ok(Some(found).filter(|found| !found.is_empty()))
+}
+
+async fn details_on(engine: &Engine, name: &str) -> Result<InspectedObject, ApiError> {
     let request = VolumeRequest { name: name.to_string() };
     let reply = engine.inspect_volume(request).await?;
     let found = Volume::from_proto(reply)?;
     let mut docker = docker(&found);
     docker["Labels"] = json!(found.labels);
-    Ok(vec![InspectedObject {
+    Ok(InspectedObject {
         json: json!(found),
         name: found.name,
         docker,
-    }])
+    })
 }
 
 /// Waits until the reachable nodes have removed the volumes that `delete --volumes` selected, and reports on each volume.

@@ -2,6 +2,7 @@
 //!
 //! `status` combines `tally`, `verdict`, `deadlines` and `degraded`. `convergence`, `explain` and `outage` describe the result to a user.
 
+pub(crate) mod changes;
 pub(crate) mod convergence;
 pub(crate) mod deadlines;
 pub(crate) mod degraded;

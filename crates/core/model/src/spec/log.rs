@@ -95,6 +95,14 @@ pub struct LogLimits {
 
 static_default!(LogLimits);
 
+impl LogLimits {
+    /// Returns whether the user has limited the log. Otherwise the rotated files of a replica go to its node's history.
+    #[must_use]
+    pub fn has_limit(&self) -> bool {
+        self.size_max.is_some_and(|size| size.0 > 0) || self.files_max.is_some()
+    }
+}
+
 /// The first invalid option of a [`LogDriver`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("option '{key}': {cause}")]

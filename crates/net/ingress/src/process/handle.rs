@@ -12,8 +12,9 @@ use super::NAME;
 use super::predecessors::Predecessors;
 use super::wire::Request;
 use crate::ingress::Config;
+use crate::recent::TakenRequests;
 use crate::snapshot::SnapshotDelta;
-use crate::stats::{Report, ResponseCounts};
+use crate::stats::Report;
 
 /// A handle to a running ingress process, and to those that it has replaced.
 #[derive(Debug)]
@@ -97,12 +98,12 @@ impl Handle {
         self.process.call(Request::Report).await
     }
 
-    /// Returns the responses since the previous call, also if another agent made it.
+    /// Returns the requests since the previous call, also if another agent made it.
     ///
     /// # Errors
     /// Fails if the process is unreachable.
-    pub async fn take_responses(&self) -> Result<ResponseCounts, ProcessError> {
-        self.process.call(Request::TakeResponses).await
+    pub async fn take_requests(&self) -> Result<TakenRequests, ProcessError> {
+        self.process.call(Request::TakeRequests).await
     }
 
     /// Returns the flows since the previous call, also if another agent made it.

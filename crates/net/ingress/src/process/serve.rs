@@ -132,7 +132,7 @@ impl Service for Server {
                 Ok(Response::Flushed)
             }
             Request::Report => Ok(Response::Report(Box::new(self.ingress.report()))),
-            Request::TakeResponses => Ok(Response::Counts(self.ingress.take_responses())),
+            Request::TakeRequests => Ok(Response::Counts(self.ingress.take_requests())),
             Request::TakeDemand => Ok(Response::Demand(self.ingress.take_demand())),
             Request::TakeEvidence => Ok(Response::Evidence(self.ingress.take_evidence())),
             Request::WaitForDemand => {

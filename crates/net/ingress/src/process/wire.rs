@@ -7,8 +7,9 @@ use gantry_model::demand::Flow;
 use gantry_model::trial::Evidence;
 use serde::{Deserialize, Serialize};
 
+use crate::recent::TakenRequests;
 use crate::snapshot::SnapshotDelta;
-use crate::stats::{Report, ResponseCounts};
+use crate::stats::Report;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
@@ -17,7 +18,7 @@ pub(super) enum Request {
     /// The response is sent once the deltas in progress are in effect.
     Flush,
     Report,
-    TakeResponses,
+    TakeRequests,
     TakeDemand,
     TakeEvidence,
     /// A long poll. The response is whether a request needs a wake-up.
@@ -39,7 +40,7 @@ pub(super) enum Response {
     Changed(Vec<String>),
     Flushed,
     Report(Box<Report>),
-    Counts(ResponseCounts),
+    Counts(TakenRequests),
     Demand(BTreeMap<ServiceId, Flow>),
     Evidence(BTreeMap<ServiceId, Vec<Evidence>>),
     NeedsWakeUp(bool),

@@ -68,6 +68,8 @@ pub async fn run(global: &Global, files: &ManifestArgs, args: LogsArgs) -> Outco
         follow: args.follow,
         tail: args.tail,
         until_ms: args.until.unwrap_or_default().0,
+        // As in Compose, a project that is up again starts with empty logs, unless a time asks for more.
+        history: !args.follow && args.tail < 0 && (args.until.is_some() || args.options.since.is_some()),
         ..request_for(&project.namespace, args.services, &args.options)
     };
     narrow(&project, &client, &mut request, args.index).await?;

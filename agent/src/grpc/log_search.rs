@@ -69,6 +69,8 @@ pub(super) async fn purge(service: &NodeService, request: SearchLogsRequest) -> 
         let directories = disk.log_directories()?;
         let selection = Selection {
             containers: Containers::All,
+            // A service called `web.1` is no slot of `web`.
+            name: String::new(),
             ..Selection::new(&node, request, &directories)
         };
         let purged = disk.history.purge(&selection, &directories);

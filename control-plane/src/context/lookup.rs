@@ -15,8 +15,10 @@ use gantry_state::State;
 const ID_PREFIX_MIN: usize = 3;
 
 /// Returns the namespace and name that a reference denotes. `NAMESPACE/NAME` takes precedence over `namespace`.
+///
+/// The name has no slash, so a second call cannot lead to another namespace than the one that was authorized.
 pub fn qualify<'a>(namespace: &'a str, name: &'a str) -> (&'a str, &'a str) {
-    name.split_once('/').unwrap_or((namespace, name))
+    name.rsplit_once('/').unwrap_or((namespace, name))
 }
 
 /// Returns whether an object's namespace is the requested one, or all namespaces are requested.

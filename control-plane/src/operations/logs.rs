@@ -438,6 +438,14 @@ async fn open_on(connections: &Connections, node: &Node, call: NodeCall) -> Open
     if node.status == NodeStatus::Down {
         return Err(failure(ApiError::unavailable(object, "the node is down")));
     }
+    // An older agent would ignore a filter.
+    let is_plain = matches!(&call, NodeCall::Logs(request) if request.filter.is_none());
+    if !is_plain && !history::has_history(node) {
+        return Err(failure(ApiError::unavailable(
+            object,
+            "its agent must be upgraded to search logs",
+        )));
+    }
     let (mut client, memory) = connections.client(node).map_err(failure)?;
     let calling = async {
         match call {

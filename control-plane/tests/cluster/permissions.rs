@@ -453,6 +453,15 @@ fn workloads(table: &mut Table) {
 
 fn usage(table: &mut Table) {
     table.service = "gantry.api.v1.Cluster";
+    // A reference is authorized for the namespace that it is looked up in.
+    table.add(
+        "Logs",
+        CLUSTER_VIEWERS,
+        message!(api::LogsRequest {
+            replica: "shop/other/web",
+            history: true
+        }),
+    );
     table.add_empty("PurgeLogs", CLUSTER_EDITORS);
     table.add(
         "PurgeLogs",

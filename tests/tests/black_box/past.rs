@@ -138,7 +138,7 @@ fn logs_outlive_their_service_and_are_searched_and_purged_by_those_who_may() {
     let editor = add_user(cluster, "ann", "edit");
     let viewer = add_user(cluster, "victor", "view");
     let path = apply(cluster, &shop("1"));
-    let _ = apply(cluster, &single("blog", "echo started blog; sleep 1000", ""));
+    let _ = apply(cluster, &single("blog-20270109", "echo started blog; sleep 1000", ""));
     let _ = until_lines(cluster, "logs shop/web", 4);
     let _ = run(cluster, &format!("delete -f {path} --wait")).ok();
     let _ = until_lines(cluster, "logs shop/web", 4);
@@ -150,9 +150,19 @@ fn logs_outlive_their_service_and_are_searched_and_purged_by_those_who_may() {
     let _ = until_lines(cluster, "logs shop/web -F --grep [12]", 0);
     let _ = until_lines(cluster, "logs -n shop --field http.status=500 --field version=1", 2);
     let everywhere = until_lines(cluster, "logs --grep started", 5);
-    assert!(everywhere.contains("blog/blog.1@h"), "{everywhere}");
+    assert!(everywhere.contains("blog-20270109/blog-20270109.1@h"), "{everywhere}");
     let _ = until_lines(cluster, &format!("{viewer} logs --grep started"), 4);
     assert!(run(cluster, "logs shop/web --grep (").err.contains("unclosed group"));
+    assert!(
+        run(cluster, "logs --field status>=500")
+            .err
+            .contains("only for equality")
+    );
+    assert!(
+        run(cluster, "logs --since 1h --until 2h")
+            .err
+            .contains("later than --until")
+    );
     assert!(run(cluster, "logs shop/wbe").err.contains("no such replica or service"));
 
     assert!(
@@ -161,6 +171,9 @@ fn logs_outlive_their_service_and_are_searched_and_purged_by_those_who_may() {
             .contains("permission denied")
     );
     let _ = run(cluster, &format!("{editor} logs shop/web --purge --force")).ok();
+    let _ = until_lines(cluster, "logs", 1);
+    // The other service only resembles a run of a cron job with this name.
+    let _ = run(cluster, "logs blog-20270109/blog --purge --force").ok();
     let _ = until_lines(cluster, "logs", 1);
 
     let _ = apply(cluster, &shop("3"));

@@ -6,11 +6,13 @@ use std::time::Duration;
 use futures::future::{FutureExt, join_all};
 use futures::stream::{self, StreamExt};
 use gantry_auth::resource::REPLICAS_LOG;
-use gantry_model::object::{Node, NodeStatus};
+use gantry_model::object::{Node, NodeStatus, Replica};
+use gantry_model::service_names::ServiceNames;
 use gantry_model::version::ClusterVersion;
-use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
+use gantry_model::{ApiError, DurationMs, ErrorCode, LONG_NAME_LENGTH_MAX, Name, Timestamp};
 use gantry_proto::api::{LogRecord, LogsRequest, PurgeLogsReply, PurgeLogsRequest};
 use gantry_proto::internal::SearchLogsRequest;
+use gantry_reconcile::run_name;
 use gantry_rpc::status::from_error;
 use gantry_state::State;
 
@@ -25,6 +27,9 @@ use crate::context::watch_engine::ResponseStream;
 /// In a larger cluster, the plain logs of an existing service are read only from the nodes of its replicas.
 const NODES_MAX: usize = 64;
 
+/// The services that a request may name. Nodes compare each with every log.
+const SERVICES_MAX: usize = 1000;
+
 /// How long a node may take to delete logs.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -35,6 +40,10 @@ pub(super) fn check(state: &State, request: &LogsRequest) -> Result<(), ApiError
             "follow and sources_max",
             "cannot be combined with `history` or `removed`",
         ));
+    }
+    if request.services.len() > SERVICES_MAX || request.services.iter().any(|name| name.len() > LONG_NAME_LENGTH_MAX) {
+        let reason = format!("must be at most {SERVICES_MAX} names of at most {LONG_NAME_LENGTH_MAX} characters");
+        return Err(ApiError::invalid("services", reason).hint("leave it empty to select the whole namespace"));
     }
     if request.filter.is_some() {
         require_history(state, "a search in logs")?;
@@ -48,6 +57,11 @@ fn require_history(state: &State, what: &str) -> Result<(), ApiError> {
     }
     let error = ApiError::conflict(what, format!("needs cluster version {}", ClusterVersion::HISTORY));
     Err(error.hint("finish the upgrade; `gantry cluster status` shows how"))
+}
+
+/// An agent may be one version behind the cluster.
+pub(super) fn has_history(node: &Node) -> bool {
+    node.facts.cluster_versions.max >= ClusterVersion::HISTORY
 }
 
 /// A request that all nodes answer.
@@ -66,7 +80,11 @@ impl Search {
             replica: name.to_string(),
             ..request.clone()
         };
-        if state.cluster_version() < Some(ClusterVersion::HISTORY) {
+        // The lines of present replicas matter more than those of removed ones.
+        let has_older_agent = state
+            .nodes()
+            .any(|node| node.status != NodeStatus::Down && !has_history(node));
+        if state.cluster_version() < Some(ClusterVersion::HISTORY) || (has_older_agent && request.filter.is_none()) {
             let call = NodeCall::Logs(logs);
             return Ok(request.removed.then_some(Self { call, if_empty: None }));
         }
@@ -84,6 +102,8 @@ impl Search {
                 (_, Err(error)) if error.code == ErrorCode::NotFound => if_empty = Some(error),
                 (_, Err(error)) => return Err(error),
                 (_, Ok(_)) if is_limited => return Ok(None),
+                // An empty result would hide why the logs are gone.
+                (_, Ok(replicas)) if is_plain && have_lost_their_nodes(state, &replicas) => return Ok(None),
                 (Ok(service), Ok(_)) => {
                     logs.namespace = service.namespace.to_string();
                     logs.replica = service.name.to_string();
@@ -139,21 +159,37 @@ impl Search {
     }
 }
 
-/// A name that no longer exists may have been that of a cron job.
+fn have_lost_their_nodes(state: &State, replicas: &[&Replica]) -> bool {
+    let is_lost = |replica: &&Replica| replica.node.is_some_and(|node| state.node(node).is_none());
+    !replicas.is_empty() && replicas.iter().all(is_lost)
+}
+
+/// Adds the names with which the runs of the selected cron jobs begin.
 fn with_cron_jobs(state: &State, logs: LogsRequest) -> SearchLogsRequest {
-    let may_have_runs = |name: &&String| {
-        lookup::service(state, &logs.namespace, name).map_or(true, |service| service.spec.cron.is_some())
-    };
-    let names = logs
-        .services
-        .iter()
-        .chain([&logs.replica])
-        .filter(|name| !name.is_empty());
+    let names = logs.services.iter().chain([&logs.replica]);
     SearchLogsRequest {
-        cron_jobs: names.filter(may_have_runs).cloned().collect(),
+        cron_jobs: names
+            .filter_map(|name| base_of_runs(state, &logs.namespace, name))
+            .collect(),
         logs: Some(logs),
         ..SearchLogsRequest::default()
     }
+}
+
+/// A name that no longer exists may have been that of a cron job, unless an ordinary service would then count as its run.
+fn base_of_runs(state: &State, namespace: &str, name: &str) -> Option<String> {
+    let run = run_name(&Name::new(name).ok()?, Timestamp::ZERO)?;
+    let base = run.as_str().rsplit_once('-')?.0.to_string();
+    if let Ok(service) = lookup::service(state, namespace, name) {
+        return service.spec.cron.is_some().then_some(base);
+    }
+    let runs = ServiceNames {
+        names: vec![name.to_string()],
+        cron_jobs: vec![base.clone()],
+    };
+    let mut services = lookup::services_within(state, namespace).into_iter();
+    let is_ambiguous = services.any(|service| service.owner.is_none() && runs.includes(service.name.as_str()));
+    (!is_ambiguous).then_some(base)
 }
 
 /// Deletes the logs of a service on all nodes that respond.

@@ -116,7 +116,11 @@ impl Chunk {
         let last_ns = (metadata.mtime().unsigned_abs() + 2).saturating_mul(1_000_000_000);
         Ok(Self {
             source,
-            times_ns: first_ns.unwrap_or(0)..=last_ns.max(first_ns.unwrap_or(0)),
+            times_ns: match first_ns.unwrap_or(0) {
+                first_ns if first_ns <= last_ns => first_ns..=last_ns,
+                // The clock has stepped back.
+                _ => 0..=u64::MAX,
+            },
             content: Content::Plain {
                 file: Arc::new(file),
                 bytes: metadata.len(),

@@ -48,6 +48,8 @@ pub struct History {
     root: PathBuf,
     /// The log directories that have a [`Hold`]. It is locked while lines move to a segment, and while a reader lists where they are.
     holds: Mutex<BTreeMap<PathBuf, Weak<()>>>,
+    /// The uncompressed files that searches have opened, by namespace.
+    open_files: Mutex<BTreeMap<String, Vec<Weak<fs::File>>>>,
     /// The measurements.
     pub usage: usage::UsageLog,
 }
@@ -59,6 +61,7 @@ impl History {
         Self {
             usage: usage::UsageLog::new(root.clone()),
             holds: Mutex::default(),
+            open_files: Mutex::default(),
             root,
         }
     }

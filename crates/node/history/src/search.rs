@@ -6,9 +6,10 @@ use std::fs::{self, File};
 use std::io;
 use std::ops::RangeInclusive;
 use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, PoisonError, Weak};
 
-use gantry_model::ReplicaId;
+use gantry_env::{Env, System};
+use gantry_model::{DurationMs, ReplicaId};
 
 use crate::archive::{CLAIMED, CURRENT, Hold, oldest_age, rotated};
 use crate::chunk::{Blocks, Chunk, Content, Decoder, Line};
@@ -16,8 +17,11 @@ use crate::filter::LineFilter;
 use crate::source::{LogDirectory, LogSource, SegmentName};
 use crate::{History, names_in, namespaces_in};
 
-/// The blocks after which [`Search::next_batch`] returns, so that its caller notices a client that has left: 32 MiB.
-const BATCH_BLOCKS: usize = 256;
+/// The time after which [`Search::next_batch`] returns, so that its caller notices a client that has left. A pattern may be slow.
+const BATCH_TIME: DurationMs = DurationMs(50);
+
+/// The uncompressed files of one namespace that all searches together keep open, so that they cannot use up the agent's descriptors.
+const OPEN_FILES_MAX: usize = 2000;
 
 /// The lines and the text after which it returns. They stay in memory while a client does not read.
 const BATCH_LINES: usize = 256;
@@ -61,14 +65,18 @@ impl History {
     /// Starts a search in the segments and in `directories`, which are all that the node has.
     ///
     /// # Errors
-    /// Fails if a file cannot be opened.
+    /// Fails if a file cannot be opened, or the searches in its namespace have too many open.
     pub fn search(&self, selector: &dyn Selector, directories: &[LogDirectory], query: LogQuery) -> io::Result<Search> {
         let _listing = self.lock();
         let present = directories.iter().filter(|log| !log.is_removed);
         let present = BTreeSet::from_iter(present.map(|log| log.source.replica));
         let mut chunks = Vec::new();
         for log in directories.iter().filter(|log| is_selected(selector, &log.source)) {
-            chunks.extend(plain_chunks(log)?);
+            let mut open_files = self.open_files.lock().unwrap_or_else(PoisonError::into_inner);
+            chunks.extend(plain_chunks(
+                log,
+                open_files.entry(log.source.namespace.clone()).or_default(),
+            )?);
         }
         chunks.extend(self.segments(selector, &query.times_ns));
         chunks.retain(|chunk| {
@@ -188,15 +196,28 @@ fn clear(path: &Path, how: fn(&Path) -> io::Result<()>) -> io::Result<u64> {
 }
 
 /// Opens the files in a container's directory. Rotation only raises the age of a file, so in this order none is missed.
-fn plain_chunks(log: &LogDirectory) -> io::Result<Vec<Chunk>> {
+fn plain_chunks(log: &LogDirectory, open_files: &mut Vec<Weak<File>>) -> io::Result<Vec<Chunk>> {
     /// Rotations that may happen meanwhile.
     const SPARE_AGES: u32 = 2;
     let source = Arc::new(log.source.clone());
     let oldest = oldest_age(&names_in(&log.path)).unwrap_or(0);
     let paths = (0..=oldest.saturating_add(SPARE_AGES)).map(|age| rotated(&log.path, age));
     let mut chunks = Vec::new();
+    open_files.retain(|file| file.strong_count() > 0);
     for path in paths.chain([log.path.join(CLAIMED)]) {
-        chunks.extend(open_if_present(&source, &path)?);
+        let Some(chunk) = open_if_present(&source, &path)? else {
+            continue;
+        };
+        if open_files.len() >= OPEN_FILES_MAX {
+            return Err(io::Error::other(format!(
+                "searches have {OPEN_FILES_MAX} files of namespace {} open; end another one, or lower max-file",
+                source.namespace
+            )));
+        }
+        if let Content::Plain { file, .. } = &chunk.content {
+            open_files.push(Arc::downgrade(file));
+        }
+        chunks.push(chunk);
     }
     Ok(chunks)
 }
@@ -231,6 +252,8 @@ struct Tail {
     lines: usize,
     /// In order of their ends.
     unread: Vec<Chunk>,
+    /// The file that is being read.
+    current: Option<Blocks>,
     latest_ns: BinaryHeap<Reverse<u64>>,
 }
 
@@ -256,6 +279,7 @@ impl Search {
             Tail {
                 lines,
                 unread,
+                current: None,
                 latest_ns: BinaryHeap::new(),
             }
         });
@@ -275,9 +299,9 @@ impl Search {
             self.continue_tail(tail);
             return Some(batch);
         }
-        let mut blocks = 0;
+        let start = System.monotonic();
         let mut bytes = 0;
-        while blocks < BATCH_BLOCKS && batch.len() < BATCH_LINES && bytes < BATCH_BYTES {
+        while batch.len() < BATCH_LINES && bytes < BATCH_BYTES {
             self.open_due();
             let Some(((mut next_ns, number), mut cursor)) = self.open.pop_first() else {
                 return (!batch.is_empty()).then_some(batch);
@@ -286,7 +310,6 @@ impl Search {
                 bytes += line.text.len();
                 batch.push(Found::Line(Arc::clone(&cursor.source), line));
             } else {
-                blocks += 1;
                 match self.read_block(&mut cursor.blocks) {
                     Ok(Some(lines)) => cursor.lines = lines.into(),
                     Ok(None) => continue,
@@ -297,7 +320,11 @@ impl Search {
                 }
             }
             next_ns = cursor.lines.front().map_or(next_ns, |line| line.at_ns);
+            let is_between_blocks = cursor.lines.is_empty();
             self.open.insert((next_ns, number), cursor);
+            if is_between_blocks && System.monotonic() - start >= BATCH_TIME {
+                break;
+            }
         }
         Some(batch)
     }
@@ -333,16 +360,21 @@ impl Search {
         Ok(Some(lines))
     }
 
-    /// Reads one more file for the tail, or narrows the search to the tail if no other can have a part of it.
+    /// Reads one more block for the tail, or narrows the search to the tail if no other file can have a part of it.
     fn continue_tail(&mut self, mut tail: Tail) {
         let start_ns = tail.start_ns().unwrap_or(*self.query.times_ns.start());
-        let Some(chunk) = tail.unread.pop_if(|chunk| *chunk.times_ns.end() >= start_ns) else {
+        let next_file = || {
+            Some(Blocks::of(
+                &tail.unread.pop_if(|chunk| *chunk.times_ns.end() >= start_ns)?,
+            ))
+        };
+        let Some(mut blocks) = tail.current.take().or_else(next_file) else {
             self.query.times_ns = start_ns..=*self.query.times_ns.end();
             return self.waiting.retain(|chunk| *chunk.times_ns.end() >= start_ns);
         };
-        let mut blocks = Blocks::of(&chunk);
         // The second pass reports damage.
-        while let Ok(Some(lines)) = self.read_block(&mut blocks) {
+        if let Ok(Some(lines)) = self.read_block(&mut blocks) {
+            tail.current = Some(blocks);
             for line in lines {
                 tail.latest_ns.push(Reverse(line.at_ns));
                 if tail.latest_ns.len() > tail.lines {

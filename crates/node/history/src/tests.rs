@@ -386,3 +386,25 @@ fn a_scan_of_many_paths_hides_neither_the_slow_nor_the_failing_one() {
         "{rows} rows with {requests} requests"
     );
 }
+
+#[test]
+fn stalled_searches_keep_a_bounded_number_of_files_open() {
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
+    let raised = rustix::process::Rlimit {
+        current: limit.maximum,
+        ..limit
+    };
+    rustix::process::setrlimit(rustix::process::Resource::Nofile, raised).unwrap();
+    let mut node = Node::new();
+    let [noisy, quiet] = ["noisy", "quiet"].map(|namespace| node.start(namespace));
+    Node::write(&quiet, "", [1]);
+    for age in 1..=500 {
+        Node::write(&noisy, &format!(".{age}"), [1000 - age]);
+    }
+    let search = |namespace| node.history.search(&Namespace(namespace), &node.logs, everything());
+    let mut stalled = Vec::from_iter((0..4).map(|_| search("noisy").unwrap()));
+    assert!(search("noisy").is_err());
+    assert_eq!(texts(search("quiet").unwrap()).len(), 1);
+    stalled.pop();
+    assert_eq!(texts(search("noisy").unwrap()).len(), 500);
+}

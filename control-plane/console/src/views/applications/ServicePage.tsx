@@ -7,11 +7,12 @@ import {
   type ServiceDetail,
   type ServiceSummary,
 } from "@proto/summaries_pb";
+import { Usage } from "@proto/usage_pb";
 import { lazy } from "react";
 import { useParams } from "wouter";
 import { useCan } from "@/api/access";
-import { useStream } from "@/api/query";
-import { StatusBadge } from "@/components/Badge";
+import { useQuery, useStream } from "@/api/query";
+import { StatusBadge, toneOf } from "@/components/Badge";
 import { LinkButton } from "@/components/Button";
 import { useWindow, type RowWindow } from "@/components/Filters";
 import { Card, Page } from "@/components/Page";
@@ -142,12 +143,23 @@ function Content(props: { detail: ServiceDetail; summary: ServiceSummary; tab: s
   );
 }
 
+/** What clients notice although the replicas are ready. */
+function Symptoms({ namespace, name }: { namespace: string; name: string }) {
+  const found = useQuery(Usage.method.listProblems, { namespace }, { refreshMs: (reply) => reply.refreshAfterMs });
+  const own = found.data?.problems.filter((problem) => problem.name === name);
+  return own?.map(({ status }) => (
+    <Notice key={status?.label} tone={toneOf(status)} title={capitalize(status?.label ?? "")}>
+      {status?.reason}
+    </Notice>
+  ));
+}
+
 /** Explains a service that is not as desired. */
 function Attention({ service }: { service: ServiceSummary }) {
   const { namespace, name, status, isRollingOut } = service;
   const subject = { namespace, object: name, name, status };
   if (isProblem(status)) return <ExplanationNotice {...subject} />;
-  if (!isUnsettled(status)) return null;
+  if (!isUnsettled(status)) return <Symptoms namespace={namespace} name={name} />;
   const watch = isRollingOut && (
     <LinkButton small href={paths.service(namespace, name, "rollout")}>
       Watch the rollout

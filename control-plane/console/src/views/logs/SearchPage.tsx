@@ -72,7 +72,7 @@ export default function SearchPage() {
   const [service] = useParam("service");
   const [text] = useParam("q");
   const [fields] = useParam("fields");
-  const [isRegex] = useFlag("regex", false);
+  const [isRegex] = useFlag("regex", true);
   const [period, setPeriod] = useParam("period", "1d");
   const [until, setUntil] = useParam("until");
   const search = { namespace: namespace ?? "", service, text, isRegex, fields, period, until };
@@ -81,7 +81,7 @@ export default function SearchPage() {
       <section className="card fill tool" aria-label="Logs">
         <header className="tool-bar">
           <SearchInput label="Search the logs" />
-          <Toggle param="regex" icon={Regex} label="Use a regular expression" />
+          <Toggle param="regex" initial icon={Regex} label="Use a regular expression" />
           <SearchInput label="JSON fields: level=error" param="fields" />
           <NamespaceSelect permission={PERMISSION} />
           <SearchInput label="Service" param="service" />
@@ -109,7 +109,10 @@ function Matches({ search }: { search: Search }) {
   const { data: lines, error, refresh } = useOnce(JSON.stringify(search), (signal) => readMatches(search, signal));
   const [wraps] = useFlag("wrap", true);
   const writers = useMemo(() => writersOf(lines ?? []), [lines]);
-  const pattern = useMemo(() => patternOf(search.isRegex ? "" : search.text), [search]);
+  const pattern = useMemo(
+    () => patternOf(search.isRegex && /[^\w\s/-]/.test(search.text) ? "" : search.text),
+    [search],
+  );
   const [follows, setFollows] = useState(true);
   const [, navigate] = useLocation();
   const onReveal = ({ replica, replicaId, atNs }: LogLine) => {

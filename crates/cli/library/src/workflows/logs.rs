@@ -114,6 +114,9 @@ pub async fn run(global: &Global, args: &LogsArgs) -> Outcome {
 impl LogsArgs {
     /// Returns the request without its object.
     fn to_request(&self) -> Result<LogsRequest, ApiError> {
+        if self.since.zip(self.until).is_some_and(|(since, until)| since > until) {
+            return Err(ApiError::invalid("--since", "is later than --until").hint("swap them"));
+        }
         let filter = LogFilter {
             pattern: self.grep.clone().unwrap_or_default(),
             is_literal: self.fixed_strings,
@@ -138,6 +141,10 @@ fn fields(texts: &[String]) -> Result<BTreeMap<String, String>, ApiError> {
     if fields.len() < texts.len() || texts.iter().any(|text| !text.contains('=')) {
         let error = ApiError::invalid("--field", "expected KEY=VALUE, and each key once");
         return Err(error.hint("for alternatives, use --grep 'a|b'"));
+    }
+    if fields.keys().any(|key| key.ends_with(['<', '>', '!', '~'])) {
+        let error = ApiError::invalid("--field", "compares only for equality");
+        return Err(error.hint("for a range, use a pattern such as --grep '\"status\":5..'"));
     }
     Ok(fields)
 }

@@ -20,6 +20,9 @@ use crate::output::{self, Table, age};
 /// The longest window of the API.
 const WINDOW_SECONDS_MAX: u32 = 14 * 24 * 3600;
 
+/// The longest window with the finest step.
+const FINEST_SECONDS_MAX: u32 = 3600;
+
 /// The histories that are requested at a time, as many as a server collects for one user.
 const CALLS_MAX: usize = 8;
 
@@ -90,19 +93,17 @@ pub async fn resources(global: &Global, named: &[String], since: Timestamp) -> O
             ..ResourceHistoryRequest::default()
         }));
     }
-    let calls = requests
-        .iter()
-        .map(|request| client.usage().get_resource_history(request));
+    let calls = requests.iter().map(|request| history_of(&client, request));
     let histories: Vec<ResourceHistory> = stream::iter(calls).buffered(CALLS_MAX).try_collect().await?;
     warn_of_gaps(histories.iter().flat_map(|history| &history.coverage));
     let mut table = Table::new(&[
         "SERVICE",
         "CPU MEAN",
-        "PEAK",
+        "CPU PEAK",
         "CPU TREND",
         "THROTTLED",
         "MEMORY",
-        "PEAK",
+        "MEMORY PEAK",
         "MEMORY TREND",
         "VOLUMES",
         "RESTARTS",
@@ -118,15 +119,32 @@ pub async fn resources(global: &Global, named: &[String], since: Timestamp) -> O
     global.print_list(&table, "no services found")
 }
 
+/// Returns a history at the finest step that covers the life of its service. Each value is a mean over that step.
+async fn history_of(client: &Client, request: &ResourceHistoryRequest) -> Result<ResourceHistory, ApiError> {
+    let history = client.usage().get_resource_history(request).await?;
+    let first = history.replicas.iter().position(|replicas| *replicas > 0.0);
+    let intervals = u32::try_from(history.replicas.len() - first.unwrap_or(0)).unwrap_or(u32::MAX);
+    let window_seconds = intervals.saturating_mul(history.axis.unwrap_or_default().step_ms / 1000);
+    if window_seconds >= request.window_seconds / 2 || request.window_seconds <= FINEST_SECONDS_MAX {
+        return Ok(history);
+    }
+    let request = ResourceHistoryRequest {
+        window_seconds,
+        ..request.clone()
+    };
+    client.usage().get_resource_history(&request).await
+}
+
 fn resource_cells(name: String, history: &ResourceHistory) -> [String; 10] {
     let percent = |millis: f64| format!("{:.1}%", millis / 10.0);
     let size = |bytes: f64| ByteSize(bytes as u64).to_string();
     let axis = history.axis.unwrap_or_default();
     let restarts = match history.restarts.iter().rposition(|count| *count > 0.0) {
         Some(index) => {
-            let end = Timestamp(axis.first_ms + index as u64 * u64::from(axis.step_ms));
+            let step_ms = u64::from(axis.step_ms);
+            let start = Timestamp((axis.first_ms + index as u64 * step_ms).saturating_sub(step_ms));
             let total: f64 = measured(&history.restarts).sum();
-            format!("{total}, last about {}", age::ago(System.now(), end.min(System.now())))
+            format!("{total}, last at most {}", age::ago(System.now(), start))
         }
         None => "0".to_string(),
     };
@@ -232,7 +250,7 @@ fn format_requests(statistics: &RequestStatistics, since: Timestamp) -> String {
             .filter(|number| *number > 0)
             .map(|number| number.to_string())
     };
-    let mut text = format!("Requests since {since}:\n");
+    let mut text = format!("Requests since about {since}:\n");
     text += &group_table(&statistics.services, "REVISION", |group| {
         revision(group).unwrap_or_default()
     });
@@ -268,8 +286,9 @@ fn group_table(groups: &[RequestGroup], title: &'static str, detail: impl Fn(&Re
             group.client_errors.to_string(),
             failed,
             time(group.mean_ms),
-            time(group.p50_ms),
-            time(group.p95_ms),
+            // Percentiles are interpolated within buckets.
+            format!("~{}", time(group.p50_ms)),
+            format!("~{}", time(group.p95_ms)),
         ];
         table.push(group.service.clone(), cells, Value::Null);
     }

@@ -67,7 +67,7 @@ pub(super) fn has_history(node: &Node) -> bool {
 /// A request that all nodes answer.
 pub(super) struct Search {
     call: NodeCall,
-    /// The error if no node has anything of a name that the cluster does not know.
+    /// The error if no node has anything, as for a name that the cluster does not know.
     if_empty: Option<ApiError>,
 }
 
@@ -102,9 +102,12 @@ impl Search {
                 (_, Err(error)) if error.code == ErrorCode::NotFound => if_empty = Some(error),
                 (_, Err(error)) => return Err(error),
                 (_, Ok(_)) if is_limited => return Ok(None),
-                // An empty result would hide why the logs are gone.
-                (_, Ok(replicas)) if is_plain && have_lost_their_nodes(state, &replicas) => return Ok(None),
-                (Ok(service), Ok(_)) => {
+                // The node's error lists the containers.
+                (_, Ok(replicas)) if is_plain && lack_container(state, &replicas, &request.container) => {
+                    return Ok(None);
+                }
+                (Ok(service), Ok(replicas)) => {
+                    if_empty = error_of_nodes(state, &replicas).filter(|_| is_plain);
                     logs.namespace = service.namespace.to_string();
                     logs.replica = service.name.to_string();
                 }
@@ -113,7 +116,10 @@ impl Search {
                     .first()
                     .filter(|first| name.starts_with(&format!("{}.", first.service_name)))
                 {
-                    Some(of_slot) => logs.namespace = of_slot.namespace.to_string(),
+                    Some(of_slot) => {
+                        if_empty = error_of_nodes(state, &replicas).filter(|_| is_plain);
+                        logs.namespace = of_slot.namespace.to_string();
+                    }
                     None => return Ok(None),
                 },
             }
@@ -159,9 +165,16 @@ impl Search {
     }
 }
 
-fn have_lost_their_nodes(state: &State, replicas: &[&Replica]) -> bool {
-    let is_lost = |replica: &&Replica| replica.node.is_some_and(|node| state.node(node).is_none());
-    !replicas.is_empty() && replicas.iter().all(is_lost)
+/// Returns why none of the replicas has a node that could answer, which an empty result would hide.
+fn error_of_nodes(state: &State, replicas: &[&Replica]) -> Option<ApiError> {
+    let errors = replicas.iter().map(|replica| client::node_of(state, replica).err());
+    errors.collect::<Option<Vec<ApiError>>>()?.pop()
+}
+
+/// Returns whether a container is named that none of the replicas has.
+fn lack_container(state: &State, replicas: &[&Replica], name: &str) -> bool {
+    let mut specs = replicas.iter().filter_map(|replica| state.effective_spec(replica));
+    !name.is_empty() && !specs.any(|spec| spec.template.all().any(|container| container.name.as_str() == name))
 }
 
 /// Adds the names with which the runs of the selected cron jobs begin.

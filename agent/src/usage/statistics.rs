@@ -16,9 +16,12 @@ const SERVICES_MAX: usize = 360;
 /// A shortage of CPU only delays a replica, so short bursts need no reservation.
 const CPU_PERCENTILE: usize = 90;
 
+/// A tick and its measurements.
+type Point = (u32, [u32; RESOURCE_VALUES]);
+
 /// Returns the statistics of the services in a namespace, or in all if it is empty.
 pub(super) fn summarize(history: &History<ReplicaKey, RESOURCE_VALUES>, namespace: &str) -> PeakUsage {
-    let mut by_service: BTreeMap<(&Name, &Name), Vec<(u32, [u32; RESOURCE_VALUES])>> = BTreeMap::new();
+    let mut by_service: BTreeMap<(&Name, &Name), Vec<Point>> = BTreeMap::new();
     for (key, points) in history.series() {
         if namespace.is_empty() || key.namespace.as_str() == namespace {
             by_service

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gantry_tests::{Cluster, ClusterSpec, CommandOutput, FileSystem, Lab, binary, until, within};
+use gantry_tests::{Cluster, ClusterSpec, CommandOutput, FileSystem, Kubernetes, Lab, binary, until, within};
 use serde_json::Value;
 
 /// `web` logs its version, and its page `orders` fails in version `broken`. `report` takes a second.
@@ -134,7 +134,9 @@ fn history_kib(cluster: &Cluster, host: &str) -> u64 {
 
 #[test]
 fn logs_outlive_their_service_and_are_searched_and_purged_by_those_who_may() {
-    let cluster = &start();
+    let Some(cluster) = &Kubernetes::start_with(start) else {
+        return;
+    };
     let editor = add_user(cluster, "ann", "edit");
     let viewer = add_user(cluster, "victor", "view");
     let path = apply(cluster, &shop("1"));
@@ -178,7 +180,7 @@ fn logs_outlive_their_service_and_are_searched_and_purged_by_those_who_may() {
 
     let _ = apply(cluster, &shop("3"));
     let _ = until_lines(cluster, "logs shop/web --grep started", 2);
-    let _ = run(cluster, "namespace rm shop --force --wait").ok();
+    let _ = cluster.kubectl(&["delete", "namespace", "shop"]).ok();
     let _ = apply(cluster, &shop("4"));
     let successor = add_user(cluster, "bob", "edit");
     for context in [String::new(), format!("{successor} ")] {

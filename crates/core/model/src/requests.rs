@@ -272,7 +272,8 @@ mod tests {
 
     #[test]
     fn only_errors_that_last_and_go_on_are_a_rise() {
-        let cases: [(&str, &[[u64; 3]], Option<u64>); 9] = [
+        type Phases = &'static [[u64; 3]];
+        let cases: [(&str, Phases, Option<u64>); 9] = [
             ("healthy", &[[100, 1000, 1]], None),
             ("a rise", &[[100, 1000, 1], [8, 1000, 200]], Some(1000)),
             ("a small one", &[[100, 1000, 1], [8, 1000, 30]], Some(1000)),

@@ -525,7 +525,7 @@ fn a_queue_wakes_and_scales_its_worker_and_a_failing_source_removes_nothing() {
     stop_grace_period: 0s
     command: [sleep, '600']
     x-gantry:
-      sleep_after: 4s
+      sleep_after: 1s
       autoscale: { min: 0, max: 3, scale_down_after: 1s, metric: { service: queue, per_replica: 5, SOURCE } }
 ";
     let cluster = &start(1, 1, &services.replace("SOURCE", "exec: [cat, /www/length]"));

@@ -43,6 +43,8 @@ pub(crate) struct Sleeper {
 struct Activity {
     /// When it was last in use, or was first checked.
     used_at: Option<DurationMs>,
+    /// Whether the last reading of its metric was zero. Readings may be further apart than `sleep_after`.
+    is_metric_zero: bool,
     /// When each node last reported anything in progress at each frontend.
     in_progress: BTreeMap<(NodeId, ServiceId), DurationMs>,
     /// When each node last reported any demand.
@@ -156,8 +158,11 @@ impl Sleeper {
         if value.is_some_and(|value| value > 0) && self.asleep.contains(&service) {
             self.candidates.insert(service, Some("its metric is above zero"));
         }
-        if let Some(activity) = self.watched.get_mut(&service).filter(|_| value != Some(0)) {
-            activity.used_at = Some(at);
+        if let Some(activity) = self.watched.get_mut(&service) {
+            activity.is_metric_zero = value == Some(0);
+            if !activity.is_metric_zero {
+                activity.used_at = Some(at);
+            }
         }
     }
 
@@ -241,7 +246,8 @@ impl Activity {
         let serves = state
             .status_of(service.id)
             .is_some_and(|status| status.replicas.ready > 0 && status.is_converged());
-        if !serves || !self.in_progress.is_empty() || self.has_silent_source(state, now) {
+        let may_have_work = service.spec.metric_target().is_some() && !self.is_metric_zero;
+        if !serves || may_have_work || !self.in_progress.is_empty() || self.has_silent_source(state, now) {
             self.used_at = Some(now);
         }
         let unused = now.saturating_sub(*self.used_at.get_or_insert(now));

@@ -17,8 +17,14 @@ use crate::pressure::disk_reserve_bytes;
 /// The pause between two rounds. With the files that a shim keeps, a container may write 10 MiB a second.
 const INTERVAL: DurationMs = DurationMs::secs(2);
 
+/// The time for which a round compresses logs. It bounds how long a quiet log waits for the next round during a flood.
+const ROUND_TIME_MAX: DurationMs = DurationMs::secs(1);
+
 /// The interval between expiries, each of which lists all files, while the history is within its size.
 const EXPIRY_INTERVAL: DurationMs = DurationMs::secs(600);
+
+/// The least time between two warnings about lost lines.
+const WARNING_INTERVAL: DurationMs = DurationMs::secs(600);
 
 /// The history shrinks once less than this multiple of the threshold for disk pressure is available.
 const RESERVES_KEPT: u64 = 2;
@@ -33,6 +39,10 @@ struct Keeper {
     /// The size at the last expiry, plus what has been archived since.
     size: ByteSize,
     has_failed: bool,
+    /// Whether the last round has left files.
+    is_behind: bool,
+    /// When the next loss of lines is worth a warning.
+    warn_at: Timestamp,
 }
 
 /// Runs until the future is dropped.
@@ -45,6 +55,8 @@ pub(crate) async fn keep(shared: Arc<Shared>, config: HistoryConfig) {
         expire_at: Timestamp::ZERO,
         size: ByteSize(0),
         has_failed: false,
+        is_behind: false,
+        warn_at: Timestamp::ZERO,
     };
     let mut pause = INTERVAL;
     loop {
@@ -52,7 +64,8 @@ pub(crate) async fn keep(shared: Arc<Shared>, config: HistoryConfig) {
         let start = clock.now();
         keeper = blocking(move || keeper.round()).await;
         // A flood of logs takes at most half a core.
-        pause = INTERVAL.max(clock.now().since(start));
+        let worked = clock.now().since(start);
+        pause = if keeper.is_behind { worked } else { INTERVAL.max(worked) };
     }
 }
 
@@ -98,27 +111,29 @@ impl Keeper {
     /// Continues after a failure, and returns the first.
     fn archive(&mut self) -> io::Result<()> {
         let disk = &self.shared.disk;
-        let mut results = Vec::new();
-        for replica in self.shared.cluster_view.load_full().replicas.values() {
-            for container in replica
-                .spec
-                .template
-                .all()
-                .filter(|container| !container.spec.log.has_limit())
-            {
-                results.push(
-                    disk.history
-                        .archive_rotated(&disk.log_directory(replica, &container.name)),
-                );
-            }
-        }
         let retained = disk.retained_logs();
-        for log in retained.directories() {
-            results.push(disk.history.archive_finished(&log));
-            retained.forget(&log);
+        let mut logs = retained.directories();
+        for replica in self.shared.cluster_view.load_full().replicas.values() {
+            let containers = replica.spec.template.all();
+            let unlimited = containers.filter(|container| !container.spec.log.has_limit());
+            logs.extend(unlimited.map(|container| disk.log_directory(replica, &container.name)));
         }
-        results.iter().flatten().for_each(|written| self.size += *written);
-        results.into_iter().try_for_each(|result| result.map(drop))
+        let archived = disk.history.archive(&logs, ROUND_TIME_MAX);
+        for log in logs.iter().filter(|log| log.is_removed) {
+            retained.forget(log);
+        }
+        self.size += archived.written;
+        self.is_behind = archived.is_behind;
+        let now = self.shared.clock.now();
+        if let Some(source) = archived.overflowing.filter(|_| now >= self.warn_at) {
+            self.warn_at = now.after(WARNING_INTERVAL);
+            tracing::warn!(
+                namespace = source.namespace,
+                service = source.service,
+                "a container logs faster than the node compresses, and may lose lines"
+            );
+        }
+        archived.error.map_or(Ok(()), Err)
     }
 
     fn expire(&mut self) {

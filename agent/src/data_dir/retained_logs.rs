@@ -3,6 +3,7 @@
 //!
 //! `retained-logs/REPLICA/` contains `replica.json` and the log directory of each container.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 /// How long logs are retained.
 pub(crate) const RETENTION: DurationMs = DurationMs::secs(3600);
-/// The size of all retained logs. The oldest are deleted first.
+/// The size of all retained logs. The namespace that has most loses its oldest.
 const BYTES_MAX: u64 = 256 << 20;
 /// The least that a replica counts for, which bounds their number.
 const REPLICA_BYTES_MIN: u64 = 256 << 10;
@@ -129,23 +130,55 @@ impl RetainedLogs {
 
     /// Deletes the logs that are too old or exceed the size limit, or all of them if the disk is almost full.
     pub(crate) fn expire(&self, now: Timestamp, has_disk_pressure: bool) {
-        let entry = |dir: PathBuf| (record(&dir).map(|replica| replica.removed_at), dir);
-        let mut all: Vec<_> = children(&self.root()).into_iter().map(entry).collect();
-        all.sort();
-        let mut total = 0;
-        for (removed_at, dir) in all.into_iter().rev() {
-            total += children(&dir)
-                .iter()
-                .map(|log| size(log))
-                .sum::<u64>()
-                .max(REPLICA_BYTES_MIN);
-            let is_old = removed_at.is_none_or(|removed_at| removed_at.after(RETENTION) <= now);
-            if (is_old || has_disk_pressure || total > BYTES_MAX)
-                && let Err(error) = gantry_sys::tree::remove_all(&dir)
-            {
-                tracing::warn!(%error, path = %dir.display(), "failed to delete a retained log");
+        let mut shares: BTreeMap<String, Share> = BTreeMap::new();
+        for dir in children(&self.root()) {
+            match record(&dir).filter(|replica| !has_disk_pressure && now < replica.removed_at.after(RETENTION)) {
+                Some(replica) => shares
+                    .entry(replica.namespace)
+                    .or_default()
+                    .add(replica.removed_at, dir),
+                None => delete(&dir),
             }
         }
+        let mut total: u64 = shares.values().map(|share| share.bytes).sum();
+        while total > BYTES_MAX
+            && let Some(largest) = shares.values_mut().max_by_key(|share| share.bytes)
+            && let Some(oldest) = largest.replicas.pop_first()
+        {
+            largest.bytes -= oldest.bytes;
+            total -= oldest.bytes;
+            delete(&oldest.dir);
+        }
+    }
+}
+
+/// The retained logs of one namespace.
+#[derive(Default)]
+struct Share {
+    replicas: BTreeSet<Retained>,
+    bytes: u64,
+}
+
+/// The retained logs of one replica, in the order of deletion.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Retained {
+    removed_at: Timestamp,
+    dir: PathBuf,
+    bytes: u64,
+}
+
+impl Share {
+    fn add(&mut self, removed_at: Timestamp, dir: PathBuf) {
+        let logs = children(&dir);
+        let bytes = logs.iter().map(|log| size(log)).sum::<u64>().max(REPLICA_BYTES_MIN);
+        self.bytes += bytes;
+        self.replicas.insert(Retained { removed_at, dir, bytes });
+    }
+}
+
+fn delete(dir: &Path) {
+    if let Err(error) = gantry_sys::tree::remove_all(dir) {
+        tracing::warn!(%error, path = %dir.display(), "failed to delete a retained log");
     }
 }
 
@@ -166,16 +199,14 @@ fn size(dir: &Path) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
 
-    fn add(logs: &RetainedLogs, id: u64, bytes: u64) {
+    fn add(logs: &RetainedLogs, namespace: &str, id: u64, bytes: u64) {
         let dir = logs.root().join(ReplicaId(id).to_string());
         fs::create_dir_all(dir.join("main.log")).unwrap();
         let replica = RemovedReplica {
             id: ReplicaId(id),
-            namespace: "shop".into(),
+            namespace: namespace.into(),
             service: "web".into(),
             name: format!("web.{id}"),
             first_container: "main".into(),
@@ -193,11 +224,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let logs = RetainedLogs::new(dir.path());
         for id in 1..=3 {
-            add(&logs, id, BYTES_MAX / 2);
+            add(&logs, "crawler", id, BYTES_MAX / 3);
         }
+        add(&logs, "shop", 0, 1);
         let left = || BTreeSet::from_iter(logs.directories().iter().map(|log| log.source.replica.0));
         logs.expire(Timestamp(4), false);
-        assert_eq!(left(), [2, 3].into());
+        assert_eq!(left(), [0, 2, 3].into());
         logs.expire(Timestamp(2).after(RETENTION), false);
         assert_eq!(left(), [3].into());
         logs.expire(Timestamp(4), true);

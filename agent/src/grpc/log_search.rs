@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use gantry_history::{Found, LineFilter, LogDirectory, LogQuery, LogSource, Search, Selector};
+use gantry_history::{Found, LineFilter, LogDirectory, LogQuery, LogSource, NamespaceStart, Search, Selector};
 use gantry_model::service_names::ServiceNames;
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use gantry_proto::api::{LogRecord, LogsRequest, PurgeLogsReply};
@@ -33,13 +33,15 @@ pub(super) async fn open(
     })?;
     let skew_ms = i128::from(service.shared.clock.wall().0) - i128::from(request.now_ms);
     let since_ms = u64::try_from(i128::from(request.namespace_since_ms) + skew_ms).unwrap_or(0);
-    let removed_since_ms = if request.namespace_since_ms > 0 { since_ms } else { 0 };
+    let since_ms = if request.namespace_since_ms > 0 { since_ms } else { 0 };
+    let view = service.shared.cluster_view.load_full();
+    let start = NamespaceStart {
+        since_ns: since_ms.saturating_mul(NS_PER_MS),
+        running: view.running().map(|replica| replica.id).collect(),
+    };
     let node = service.clone();
     let starting = blocking_in_turn("search", &namespace, move || {
-        let query = LogQuery {
-            removed_since_ns: removed_since_ms.saturating_mul(NS_PER_MS),
-            ..query_of(&logs)?
-        };
+        let query = query_of(&logs)?;
         if query.tail.is_some_and(|lines| lines > TAIL_MAX) {
             return Err(ApiError::invalid(
                 "tail",
@@ -48,7 +50,7 @@ pub(super) async fn open(
         }
         let directories = node.shared.disk.log_directories()?;
         let selection = Selection::new(&node, request, &directories);
-        let search = node.shared.disk.history.search(&selection, &directories, query);
+        let search = node.shared.disk.history.search(&selection, &directories, &start, query);
         search.map_err(|error| unreadable(&error))
     });
     let search = starting.await?;
@@ -111,7 +113,6 @@ pub(super) fn query_of(request: &LogsRequest) -> Result<LogQuery, ApiError> {
         times_ns: request.since_ms.saturating_mul(NS_PER_MS)..=until_ns.unwrap_or(u64::MAX),
         tail: usize::try_from(request.tail).ok(),
         filter,
-        removed_since_ns: 0,
     })
 }
 

@@ -3,14 +3,15 @@
 //! The shim renames its files at any time, so a file is first claimed under a name that the shim does not use. It is deleted only when its
 //! segments are synced. After a crash it is compressed again, into segments of the same names.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, RwLock, Weak};
 
-use gantry_env::{WriteOptions, write_atomic};
-use gantry_model::ByteSize;
+use gantry_env::{Env, System, WriteOptions, write_atomic};
+use gantry_model::{ByteSize, DurationMs};
 
 use crate::chunk::{Blocks, Chunk, Decoder, Encoder, nanoseconds, records};
 use crate::source::{LogDirectory, LogSource, SegmentName};
@@ -34,36 +35,68 @@ pub(crate) const CLAIMED: &str = "claimed.log";
 /// Keeps the rotated files of a log in place for a reader that follows them, unless it falls too far behind.
 #[derive(Debug)]
 pub struct Hold {
-    pub(crate) _alive: Arc<()>,
+    /// Locked for reading while a reader finds its start in the files, during which all of them stay.
+    pub(crate) opening: Arc<RwLock<()>>,
+}
+
+/// What a call of [`History::archive`] has done.
+#[derive(Debug, Default)]
+pub struct Archived {
+    /// The disk space of the new segments.
+    pub written: ByteSize,
+    /// Whether the time ran out before the files did.
+    pub is_behind: bool,
+    /// A log that had all the files that its shim keeps, and so may have lost lines.
+    pub overflowing: Option<LogSource>,
+    /// The first failure, such as a full disk. That file stays, and the next call continues with it.
+    pub error: Option<io::Error>,
 }
 
 impl History {
-    /// Archives the rotated files of a container that may still write. It takes no more than a shim keeps, so that the next log gets its turn.
-    /// Returns the disk space of the new segments.
+    /// Archives the rotated files of the containers that may still write, and all files of the removed ones, for about `time_max`.
     ///
-    /// # Errors
-    /// Fails on an I/O error, such as a full disk. The file stays, and the next call continues with it.
-    pub fn archive_rotated(&self, log: &LogDirectory) -> io::Result<ByteSize> {
-        let mut written = ByteSize(0);
-        for _ in 0..FILES_MAX {
-            if !self.claim(&log.path, 1)? {
-                break;
-            }
-            written += self.archive_claimed(log)?;
+    /// Namespaces take turns with one file each, and each has at least one turn. Within a namespace, the shortest backlog goes first. So
+    /// if containers write faster than the node compresses, only those that write most lose lines.
+    pub fn archive(&self, logs: &[LogDirectory], time_max: DurationMs) -> Archived {
+        let start = System.monotonic();
+        let mut archived = Archived::default();
+        let mut backlogs = Vec::from_iter(logs.iter().map(Backlog::of).filter(|backlog| backlog.files > 0));
+        backlogs.sort_by_key(|backlog| backlog.files);
+        let full = backlogs.iter().rfind(|backlog| backlog.is_full());
+        archived.overflowing = full.map(|backlog| backlog.log.source.clone());
+        let mut queues: BTreeMap<&str, VecDeque<&LogDirectory>> = BTreeMap::new();
+        for Backlog { log, .. } in backlogs {
+            queues.entry(&log.source.namespace).or_default().push_back(log);
         }
-        Ok(written)
+        loop {
+            queues.retain(|_, queue| self.take_turn(queue, &mut archived));
+            archived.is_behind = !queues.is_empty();
+            if !archived.is_behind || System.monotonic() - start >= time_max {
+                return archived;
+            }
+        }
     }
 
-    /// Archives all files of a container that has been removed.
-    ///
-    /// # Errors
-    /// As [`Self::archive_rotated`].
-    pub fn archive_finished(&self, log: &LogDirectory) -> io::Result<ByteSize> {
-        let mut written = ByteSize(0);
-        while self.claim(&log.path, 0)? {
-            written += self.archive_claimed(log)?;
+    /// Archives one file of a namespace's next log that has one. Returns whether there was any.
+    fn take_turn(&self, queue: &mut VecDeque<&LogDirectory>, archived: &mut Archived) -> bool {
+        while let Some(log) = queue.pop_front() {
+            match self.archive_oldest(log) {
+                Ok(Some(written)) => {
+                    archived.written += written;
+                    queue.push_back(log);
+                    return true;
+                }
+                Ok(None) => {}
+                Err(error) => archived.error = archived.error.take().or(Some(error)),
+            }
         }
-        Ok(written)
+        false
+    }
+
+    /// Returns the disk space of the new segments, or `None` if no file is due.
+    fn archive_oldest(&self, log: &LogDirectory) -> io::Result<Option<ByteSize>> {
+        let is_claimed = self.claim(&log.path, age_min(log))?;
+        is_claimed.then(|| self.archive_claimed(log)).transpose()
     }
 
     /// Claims the oldest file if it has been rotated at least `age_min` times. Returns whether there is a claimed file.
@@ -77,7 +110,9 @@ impl History {
             return Ok(false);
         };
         holds.retain(|_, hold| Weak::strong_count(hold) > 0);
-        if age <= FILES_HELD && holds.contains_key(dir) {
+        if let Some(opening) = holds.get(dir).and_then(Weak::upgrade)
+            && (age <= FILES_HELD || opening.try_write().is_err())
+        {
             return Ok(false);
         }
         match fs::rename(rotated(dir, age), dir.join(CLAIMED)) {
@@ -109,6 +144,34 @@ impl History {
         }
         if claimed.exists() { Err(error) } else { Ok(ByteSize(0)) }
     }
+}
+
+/// The files of a log that wait for the history.
+struct Backlog<'a> {
+    log: &'a LogDirectory,
+    files: u32,
+}
+
+impl<'a> Backlog<'a> {
+    fn of(log: &'a LogDirectory) -> Self {
+        let names = names_in(&log.path);
+        let unclaimed = oldest_age(&names).map_or(0, |age| age.saturating_add(1) - age_min(log));
+        let claimed = u32::from(names.iter().any(|name| name == CLAIMED));
+        Self {
+            log,
+            files: unclaimed.saturating_add(claimed),
+        }
+    }
+
+    /// Returns whether the next rotation deletes a file.
+    const fn is_full(&self) -> bool {
+        !self.log.is_removed && self.files >= FILES_MAX - 1
+    }
+}
+
+/// Returns how often a file of a log must have been rotated before it is archived. Nothing writes to that of a removed replica.
+const fn age_min(log: &LogDirectory) -> u32 {
+    if log.is_removed { 0 } else { 1 }
 }
 
 /// Returns how often the oldest of a directory's files has been rotated.

@@ -7,8 +7,8 @@
 //!
 //! # Example
 //!
-//! The shim of `shop/web.1` writes `container.log`, and renames it to `container.log.1` at 2 MiB. [`History::archive_rotated`] compresses
-//! that file into a segment, and deletes it. A deployment removes the replica, and [`History::archive_finished`] takes the rest. A
+//! The shim of `shop/web.1` writes `container.log`, and renames it to `container.log.1` at 2 MiB. [`History::archive`] compresses
+//! that file into a segment, and deletes it. A deployment removes the replica, and the next call takes the rest. A
 //! [`Search`] for last night opens only the segments whose names overlap that time. Two weeks later, [`History::expire`] deletes them.
 //!
 //! **Invariant:** a line is in its container's directory or in a synced segment, and a reader sees it once.
@@ -29,13 +29,13 @@ pub mod usage;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, Weak};
 
-pub use archive::{FILE_BYTES, FILES_MAX, Hold};
+pub use archive::{Archived, FILE_BYTES, FILES_MAX, Hold};
 pub use chunk::Line;
 pub use filter::{FilterError, LineFilter};
 pub use retention::Retention;
-pub use search::{Found, LogQuery, Search, Selector};
+pub use search::{Found, LogQuery, NamespaceStart, Search, Selector};
 pub use source::{LogDirectory, LogSource};
 pub use space::{SpaceTrend, SpaceWarning};
 
@@ -47,7 +47,7 @@ const DISK_BLOCK_BYTES: u64 = 4096;
 pub struct History {
     root: PathBuf,
     /// The log directories that have a [`Hold`]. It is locked while lines move to a segment, and while a reader lists where they are.
-    holds: Mutex<BTreeMap<PathBuf, Weak<()>>>,
+    holds: Mutex<BTreeMap<PathBuf, Weak<RwLock<()>>>>,
     /// The uncompressed files that searches have opened, by namespace.
     open_files: Mutex<BTreeMap<String, Vec<Weak<fs::File>>>>,
     /// The measurements.
@@ -66,7 +66,7 @@ impl History {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Weak<()>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Weak<RwLock<()>>>> {
         self.holds.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

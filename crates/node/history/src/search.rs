@@ -48,8 +48,24 @@ pub struct LogQuery {
     pub tail: Option<usize>,
     /// The conditions on the text.
     pub filter: LineFilter,
-    /// A file of a removed replica that begins earlier is left out.
-    pub removed_since_ns: u64,
+}
+
+/// Tells the replicas of a namespace from those of a deleted one with the same name. The default accepts all.
+#[derive(Debug, Clone, Default)]
+pub struct NamespaceStart {
+    /// A replica whose log begins earlier is left out, with its later lines too: a partitioned node may have kept it running.
+    pub since_ns: u64,
+    /// The replicas that the node is told to run. They are accepted whatever its clock has been.
+    pub running: BTreeSet<ReplicaId>,
+}
+
+impl NamespaceStart {
+    /// Removes the chunks of the predecessor's replicas from all that those replicas have.
+    fn exclude_earlier(&self, chunks: &mut Vec<Chunk>) {
+        let early = chunks.iter().filter(|chunk| *chunk.times_ns.start() < self.since_ns);
+        let earlier = &BTreeSet::from_iter(early.map(|chunk| chunk.source.replica)) - &self.running;
+        chunks.retain(|chunk| !earlier.contains(&chunk.source.replica));
+    }
 }
 
 /// A result of a search.
@@ -66,10 +82,14 @@ impl History {
     ///
     /// # Errors
     /// Fails if a file cannot be opened, or the searches in its namespace have too many open.
-    pub fn search(&self, selector: &dyn Selector, directories: &[LogDirectory], query: LogQuery) -> io::Result<Search> {
+    pub fn search(
+        &self,
+        selector: &dyn Selector,
+        directories: &[LogDirectory],
+        start: &NamespaceStart,
+        query: LogQuery,
+    ) -> io::Result<Search> {
         let _listing = self.lock();
-        let present = directories.iter().filter(|log| !log.is_removed);
-        let present = BTreeSet::from_iter(present.map(|log| log.source.replica));
         let mut chunks = Vec::new();
         for log in directories.iter().filter(|log| is_selected(selector, &log.source)) {
             let mut open_files = self.open_files.lock().unwrap_or_else(PoisonError::into_inner);
@@ -78,10 +98,8 @@ impl History {
                 open_files.entry(log.source.namespace.clone()).or_default(),
             )?);
         }
-        chunks.extend(self.segments(selector, &query.times_ns));
-        chunks.retain(|chunk| {
-            present.contains(&chunk.source.replica) || *chunk.times_ns.start() >= query.removed_since_ns
-        });
+        chunks.extend(self.segments(selector));
+        start.exclude_earlier(&mut chunks);
         Search::new(chunks, query)
     }
 
@@ -95,17 +113,28 @@ impl History {
         log: &LogDirectory,
         open: impl FnOnce(&Path) -> io::Result<(T, LogQuery)>,
     ) -> io::Result<(T, Search, Hold)> {
-        let mut holds = self.lock();
-        holds.retain(|_, hold| Weak::strong_count(hold) > 0);
-        let alive = holds.get(&log.path).and_then(Weak::upgrade).unwrap_or_default();
-        holds.insert(log.path.clone(), Arc::downgrade(&alive));
+        let hold = self.hold(&log.path);
+        // A long tail reads the files from their ends, which must not delay the other logs.
+        let opening = hold.opening.read().unwrap_or_else(PoisonError::into_inner);
+        // A file that is being claimed right now has left before `open` looks for it.
+        drop(self.lock());
         let (opened, query) = open(&log.path.join(CURRENT))?;
         let mut chunks = Vec::new();
         if query.tail != Some(0) {
-            chunks = self.segments(&log.source, &query.times_ns);
+            let _listing = self.lock();
+            chunks = self.segments(&log.source);
             chunks.extend(open_if_present(&Arc::new(log.source.clone()), &log.path.join(CLAIMED))?);
         }
-        Ok((opened, Search::new(chunks, query)?, Hold { _alive: alive }))
+        drop(opening);
+        Ok((opened, Search::new(chunks, query)?, hold))
+    }
+
+    fn hold(&self, dir: &Path) -> Hold {
+        let mut holds = self.lock();
+        holds.retain(|_, hold| Weak::strong_count(hold) > 0);
+        let opening = holds.get(dir).and_then(Weak::upgrade).unwrap_or_default();
+        holds.insert(dir.to_path_buf(), Arc::downgrade(&opening));
+        Hold { opening }
     }
 
     /// Deletes the selected logs, and returns their size in bytes. Containers that run continue in an empty file.
@@ -126,7 +155,7 @@ impl History {
                 }
             }
         }
-        for chunk in self.segments(selector, &(0..=u64::MAX)) {
+        for chunk in self.segments(selector) {
             if let Content::Segment(path) = &chunk.content {
                 bytes += clear(path, |path| fs::remove_file(path))?;
             }
@@ -134,8 +163,8 @@ impl History {
         Ok(bytes)
     }
 
-    /// Lists the selected segments that overlap a time, without opening any.
-    fn segments(&self, selector: &dyn Selector, times_ns: &RangeInclusive<u64>) -> Vec<Chunk> {
+    /// Lists the selected segments, without opening any.
+    fn segments(&self, selector: &dyn Selector) -> Vec<Chunk> {
         let mut chunks = Vec::new();
         let mut sources: BTreeMap<(ReplicaId, String), Arc<LogSource>> = BTreeMap::new();
         for namespace in namespaces_in(&self.root, selector.namespace()) {
@@ -146,7 +175,7 @@ impl History {
                     let Some(segment) = SegmentName::parse(&namespace, service, &name) else {
                         continue;
                     };
-                    if overlap(&segment.times_ns, times_ns) && selector.includes(&segment.source) {
+                    if selector.includes(&segment.source) {
                         let key = (segment.source.replica, segment.source.container.clone());
                         chunks.push(Chunk {
                             source: Arc::clone(sources.entry(key).or_insert_with(|| Arc::new(segment.source))),

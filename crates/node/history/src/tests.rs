@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use gantry_model::service_names::ServiceNames;
-use gantry_model::{ByteSize, ReplicaId, Timestamp};
+use gantry_model::{ByteSize, DurationMs, ReplicaId, Timestamp};
 use tempfile::TempDir;
 
 use crate::usage::{Kind, Series, UsageScan};
@@ -46,7 +46,6 @@ fn everything() -> LogQuery {
         times_ns: 0..=u64::MAX,
         tail: None,
         filter: LineFilter::default(),
-        removed_since_ns: 0,
     }
 }
 
@@ -103,7 +102,26 @@ impl Node {
     }
 
     fn search(&self, namespace: &'static str, query: LogQuery) -> Vec<String> {
-        texts(self.history.search(&Namespace(namespace), &self.logs, query).unwrap())
+        texts(self.open(namespace, &NamespaceStart::default(), query).unwrap())
+    }
+
+    fn open(&self, namespace: &'static str, start: &NamespaceStart, query: LogQuery) -> std::io::Result<Search> {
+        self.history.search(&Namespace(namespace), &self.logs, start, query)
+    }
+
+    /// Archives all that is due of one log.
+    fn archive(&self, log: &LogDirectory) -> std::io::Result<()> {
+        let archived = self.history.archive(std::slice::from_ref(log), DurationMs::secs(600));
+        archived.error.map_or(Ok(()), Err)
+    }
+
+    /// Archives a log as that of a removed replica.
+    fn archive_finished(&self, log: &LogDirectory) {
+        let removed = LogDirectory {
+            is_removed: true,
+            ..log.clone()
+        };
+        self.archive(&removed).unwrap();
     }
 
     fn segments(&self, namespace: &str) -> Vec<PathBuf> {
@@ -126,10 +144,10 @@ fn lines_are_merged_by_time_wherever_they_are() {
     Node::write(&second, "", [2, 4, 6, 8]);
     let expected = ["1", "2", "3", "4", "5", "6", "7", "8", "9"];
     assert_eq!(node.search("shop", everything()), expected);
-    node.history.archive_rotated(&first).unwrap();
+    node.archive(&first).unwrap();
     assert_eq!(names_in(&first.path), ["container.log"]);
     assert_eq!(node.search("shop", everything()), expected);
-    node.history.archive_finished(&second).unwrap();
+    node.archive_finished(&second);
     assert_eq!(node.segments("shop").len(), 3);
     assert_eq!(node.search("shop", everything()), expected);
     assert_eq!(node.search("", everything()).len(), 10);
@@ -148,7 +166,7 @@ fn a_large_file_becomes_several_segments_and_a_search_opens_only_those_of_its_ti
     let log = node.start("shop");
     Node::write(&log, "", 0..150_000);
     let plain = fs::read(log.path.join("container.log")).unwrap();
-    node.history.archive_finished(&log).unwrap();
+    node.archive_finished(&log);
     let segments = node.segments("shop");
     assert_eq!(segments.len(), 4);
     let content = Vec::from_iter(segments.iter().flat_map(|path| fs::read(path).unwrap()));
@@ -177,7 +195,7 @@ fn filters_match_the_text_and_not_the_record() {
     for (second, line) in (0..).zip(lines) {
         append(&log.path.join("container.log"), record(second, line).as_bytes());
     }
-    node.history.archive_finished(&log).unwrap();
+    node.archive_finished(&log);
     let found = |pattern: &str, is_literal, fields: &[(&str, &str)]| {
         let fields = fields.iter().map(|(key, value)| (key.to_string(), value.to_string()));
         let query = LogQuery {
@@ -212,9 +230,9 @@ fn a_power_cut_or_a_clock_step_loses_no_other_line() {
     assert_eq!(node.search("shop", everything()), ["1000", "1001", "5"]);
     // The segment is written, but the file is not deleted yet.
     let plain = fs::read(log.path.join("container.log")).unwrap();
-    node.history.archive_finished(&log).unwrap();
+    node.archive_finished(&log);
     fs::write(log.path.join("claimed.log"), plain).unwrap();
-    node.history.archive_finished(&log).unwrap();
+    node.archive_finished(&log);
     assert_eq!(node.search("shop", everything()), ["1000", "1001", "5"]);
     let query = LogQuery {
         times_ns: 0..=ns(10),
@@ -229,10 +247,10 @@ fn a_file_that_cannot_be_archived_stays_readable() {
     let log = node.start("shop");
     Node::write(&log, ".1", [1]);
     fs::write(node.dir.path().join("history"), "no directory").unwrap();
-    assert!(node.history.archive_rotated(&log).is_err());
+    assert!(node.archive(&log).is_err());
     assert_eq!(node.search("shop", everything()), ["1"]);
     fs::remove_file(node.dir.path().join("history")).unwrap();
-    node.history.archive_rotated(&log).unwrap();
+    node.archive(&log).unwrap();
     assert_eq!(node.segments("shop").len(), 1);
 }
 
@@ -241,17 +259,17 @@ fn a_follower_gets_the_archived_lines_and_keeps_the_others_in_place() {
     let mut node = Node::new();
     let log = node.start("shop");
     Node::write(&log, ".1", [1]);
-    node.history.archive_rotated(&log).unwrap();
+    node.archive(&log).unwrap();
     Node::write(&log, ".1", [2]);
     let ((), earlier, hold) = node
         .history
         .with_earlier_lines(&log, |_| Ok(((), everything())))
         .unwrap();
-    node.history.archive_rotated(&log).unwrap();
+    node.archive(&log).unwrap();
     assert_eq!(texts(earlier), ["1"]);
     assert_eq!(names_in(&log.path), ["container.log.1"]);
     drop(hold);
-    node.history.archive_rotated(&log).unwrap();
+    node.archive(&log).unwrap();
     assert!(names_in(&log.path).is_empty());
 }
 
@@ -261,16 +279,26 @@ fn a_purge_and_the_start_of_a_namespace_hide_only_their_own() {
     let removed = node.start("shop");
     let running = node.start("shop");
     Node::write(&node.start("blog"), "", [1]);
-    Node::write(&removed, "", [2]);
+    Node::write(&removed, ".1", [2]);
+    // A partitioned node has kept it running after its namespace was deleted.
+    Node::write(&removed, "", [12]);
     Node::write(&running, ".1", [3]);
     Node::write(&running, "", [4]);
-    node.history.archive_finished(&removed).unwrap();
-    node.logs.remove(0);
-    let query = LogQuery {
-        removed_since_ns: ns(10),
+    let later = node.start("shop");
+    Node::write(&later, "", [11]);
+    let start = NamespaceStart {
+        since_ns: ns(10),
+        running: [running.source.replica].into(),
+    };
+    let since = |second| LogQuery {
+        times_ns: ns(second)..=u64::MAX,
         ..everything()
     };
-    assert_eq!(node.search("shop", query), ["3", "4"]);
+    for _ in ["before archiving", "after it"] {
+        assert_eq!(texts(node.open("shop", &start, since(0)).unwrap()), ["3", "4", "11"]);
+        assert_eq!(texts(node.open("shop", &start, since(10)).unwrap()), ["11"]);
+        node.archive_finished(&removed);
+    }
     assert!(node.history.purge(&Namespace("shop"), &node.logs).unwrap() > 0);
     Node::write(&running, "", [5]);
     assert_eq!(node.search("", everything()), ["1", "5"]);
@@ -283,7 +311,7 @@ fn a_noisy_namespace_loses_its_own_logs_first() {
         for second in seconds {
             let log = node.start(namespace);
             Node::write(&log, "", [second]);
-            node.history.archive_finished(&log).unwrap();
+            node.archive_finished(&log);
         }
     }
     let mut retention = Retention {
@@ -298,6 +326,44 @@ fn a_noisy_namespace_loses_its_own_logs_first() {
     assert_eq!(node.search("shop", everything()), ["2"]);
     assert!(node.history.reclaim(ByteSize(u64::MAX)).0 > 0);
     assert!(names_in(&node.dir.path().join("history")).is_empty());
+}
+
+#[test]
+fn a_flood_delays_neither_another_namespace_nor_a_quieter_log_of_its_own() {
+    let mut node = Node::new();
+    for _ in 0..20 {
+        let log = node.start("crawler");
+        for age in 1..FILES_MAX {
+            Node::write(&log, &format!(".{age}"), [100 - u64::from(age)]);
+        }
+    }
+    let quiet = ["crawler", "shop"].map(|namespace| node.start(namespace));
+    for log in &quiet {
+        Node::write(log, ".1", [1]);
+    }
+    let archived = node.history.archive(&node.logs, DurationMs::ZERO);
+    assert!(quiet.iter().all(|log| names_in(&log.path).is_empty()));
+    assert!(archived.is_behind);
+    assert_eq!(archived.overflowing.unwrap().namespace, "crawler");
+    assert!(!node.history.archive(&node.logs, DurationMs::secs(600)).is_behind);
+    assert_eq!(node.segments("crawler").len(), 20 * 14 + 1);
+}
+
+#[test]
+fn a_reader_that_seeks_its_tail_keeps_its_own_files_and_delays_no_other_log() {
+    let mut node = Node::new();
+    let [read, other] = ["shop", "blog"].map(|namespace| node.start(namespace));
+    for age in 1..FILES_MAX {
+        Node::write(&read, &format!(".{age}"), [100 - u64::from(age)]);
+    }
+    Node::write(&other, ".1", [1]);
+    let seek = |_: &Path| {
+        node.history.archive(&node.logs, DurationMs::secs(600));
+        Ok(((), everything()))
+    };
+    let ((), earlier, _hold) = node.history.with_earlier_lines(&read, seek).unwrap();
+    assert!(texts(earlier).is_empty());
+    assert_eq!(node.segments("blog").len(), 1);
 }
 
 fn series(name: &str, path: &str) -> Series {
@@ -401,7 +467,7 @@ fn stalled_searches_keep_a_bounded_number_of_files_open() {
     for age in 1..=500 {
         Node::write(&noisy, &format!(".{age}"), [1000 - age]);
     }
-    let search = |namespace| node.history.search(&Namespace(namespace), &node.logs, everything());
+    let search = |namespace| node.open(namespace, &NamespaceStart::default(), everything());
     let mut stalled = Vec::from_iter((0..4).map(|_| search("noisy").unwrap()));
     assert!(search("noisy").is_err());
     assert_eq!(texts(search("quiet").unwrap()).len(), 1);

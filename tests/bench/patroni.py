@@ -11,6 +11,7 @@ import sys
 import time
 import urllib.request
 
+import debian_root
 from gantry import binary
 from lab import CACHE, ROOT, SCRIPT, Failed, busybox, run, until
 
@@ -30,18 +31,6 @@ WEB = {
     "stop_grace_period": "0s",
     "deploy": {"mode": "global"},
 }
-# Runs the Dockerfile's installations in $0, and removes the package sources, so that repeating them needs no network.
-INSTALL = r"""
-cd "$0"
-printf 'path-exclude=%s\n' '/usr/lib/*/llvmjit*' '/usr/lib/*/libLLVM*' '/usr/lib/*/libz3*' '/usr/share/doc/*' '/usr/share/locale/*' >etc/dpkg/dpkg.cfg.d/90-tests
-printf '#!/bin/sh\nexit 101\n' | install /dev/stdin usr/sbin/policy-rc.d
-cp /etc/ssl/certs/ca-certificates.crt tmp/
-mount --rbind /dev dev
-mount -t proc proc proc
-export PIP_CERT=/tmp/ca-certificates.crt REQUESTS_CA_BUNDLE=/tmp/ca-certificates.crt
-for command; do chroot . sh -ec "$command"; done
-rm -rf tmp/* etc/apt/sources.list var/cache/apt/archives/*.deb
-"""
 
 
 def base_image():
@@ -49,11 +38,8 @@ def base_image():
     archive = CACHE / "bench/patroni.tar"
     if not archive.exists():
         root = archive.with_suffix("")
-        shutil.rmtree(root, ignore_errors=True)
-        root.mkdir(parents=True)
-        run(["debootstrap", "--variant=minbase", re.search(r":(\w+)", BASE_IMAGE)[1], root])
         installations = re.findall(r"^RUN ((?:apt-get|pip) .*)", DOCKERFILE.replace("\\\n", ""), re.MULTILINE)
-        run(["unshare", "--mount", "--pid", "--fork", "sh", "-ec", INSTALL, root, *installations])
+        debian_root.create(root, re.search(r":(\w+)", BASE_IMAGE)[1], installations)
         run(["tar", "--numeric-owner", "--exclude=./dev/*", "-C", root, "-cf", root.with_suffix(".partial"), "."])
         root.with_suffix(".partial").rename(archive)
         shutil.rmtree(root)

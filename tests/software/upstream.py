@@ -5,6 +5,7 @@ Everything is downloaded once, into the cache.
 
 import shutil
 
+import debian_root
 from lab import CACHE, run
 
 DIRECTORY = CACHE / "software"
@@ -21,8 +22,6 @@ CLUSTERED_PACKAGES = ("busybox,curl,etcd-client,etcd-server,galera-4,iproute2,ma
                       "serf,zookeeper")
 IMAGE_PYTHON_PACKAGES = ["patroni[kubernetes]==4.1.6", "jupyterhub==5.5.0", "jupyterhub-kubespawner==7.1.0", "jupyterhub-idle-culler==1.4.0",
                          "jupyter-server==2.17.0", "configurable-http-proxy==0.4.0"]
-# Large, and not needed. The installation of Java needs the directories of the manual.
-EXCLUDED = ["/usr/lib/*/libLLVM*", "/usr/lib/*/libz3*", "/usr/lib/*/dri/*", *(f"/usr/share/{name}/*" for name in ("doc", "i18n", "locale", "man/*"))]
 
 
 def cached(name, create):
@@ -97,9 +96,7 @@ def debian_archive(name, packages, customize):
 
     def build(archive):
         root = DIRECTORY / name
-        shutil.rmtree(root, ignore_errors=True)
-        run(["mmdebstrap", "--variant=essential", f"--include={packages}", "--aptopt=Dir::Etc::Parts \"/etc/apt/apt.conf.d\"",
-             *(f"--dpkgopt=path-exclude={pattern}" for pattern in EXCLUDED), "bookworm", root, debian_mirror()])
+        debian_root.create(root, "bookworm", [f"apt-get install -y --no-install-recommends {packages.replace(',', ' ')}"])
         customize(root)
         run(["tar", "--numeric-owner", "--exclude=./dev/*", "-C", root, "-cf", archive, "."])
         shutil.rmtree(root)
@@ -134,4 +131,4 @@ def clustered_programs():
 
 def redis():
     """Returns an archive with the packages of the Redis example and Python. It has no package sources, so installing them again succeeds."""
-    return debian_archive("redis", "apt,python3,redis-server", lambda root: (root / "etc/apt/sources.list").write_text(""))
+    return debian_archive("redis", "python3,redis-server", lambda root: None)

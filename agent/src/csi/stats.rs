@@ -1,7 +1,8 @@
-//! The usage of volumes, as their drivers report it. Drivers are asked only during a scrape.
+//! The usage of volumes, as their drivers report it. Drivers are asked during a scrape, and when the node checks for full volumes.
 
 use std::time::Duration;
 
+use gantry_model::ReplicaId;
 use gantry_model::claim_volumes::claim_of;
 use gantry_proto::csi::{PathRequest, Usage};
 use tonic::Status;
@@ -24,6 +25,8 @@ pub(crate) struct VolumeStats {
     /// The namespace and the name of its claim.
     pub(crate) claim: Option<(String, String)>,
     pub(crate) pod_uids: Vec<String>,
+    /// One of the replicas that write to its file system.
+    pub(crate) writer: Option<ReplicaId>,
     pub(crate) bytes: Usage,
     pub(crate) inodes: Usage,
 }
@@ -57,6 +60,7 @@ impl CsiVolumes {
 
 async fn measure(plugin: Plugin, publication: Publication, pod_uids: Vec<String>) -> Result<VolumeStats, Status> {
     let volume = publication.volume;
+    let is_written = !volume.is_block && !publication.is_read_only;
     let message = PathRequest {
         volume_id: volume.id.handle,
         path: publication.target.display().to_string(),
@@ -79,6 +83,7 @@ async fn measure(plugin: Plugin, publication: Publication, pod_uids: Vec<String>
         name: volume.name,
         claim: claim_of(&volume.claim).map(|(namespace, name)| (namespace.to_string(), name)),
         pod_uids,
+        writer: publication.replica.filter(|_| is_written),
         bytes: in_unit(UNIT_BYTES),
         inodes: in_unit(UNIT_INODES),
     })

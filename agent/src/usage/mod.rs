@@ -254,7 +254,8 @@ impl Recorder {
     async fn record_spaces(&self) {
         loop {
             let shared = Arc::clone(&self.shared);
-            let measured = blocking(move || spaces::measure(&shared)).await;
+            let mut measured = blocking(move || spaces::measure(&shared)).await;
+            measured.extend(spaces::measure_csi(&self.shared).await);
             self.spaces().record(self.shared.clock.now(), measured);
             tokio::time::sleep(spaces::INTERVAL.to_std()).await;
         }

@@ -100,6 +100,29 @@ pub(super) fn measure(shared: &Shared) -> BTreeMap<Space, Room> {
     measured
 }
 
+/// Asks the CSI drivers about the volumes of the running replicas. A file system of theirs may hang, so the agent does not look itself.
+pub(super) async fn measure_csi(shared: &Shared) -> BTreeMap<Space, Room> {
+    let all = shared.csi.stats().await;
+    let view = shared.cluster_view.load_full();
+    let mut measured = BTreeMap::new();
+    for stats in all.into_iter().filter(|stats| stats.bytes.total > 0) {
+        let Some(replica) = view.running().find(|replica| Some(replica.id) == stats.writer) else {
+            continue;
+        };
+        let space = Space {
+            volume: stats.claim.map_or(stats.name, |(_namespace, name)| name),
+            namespace: replica.namespace.to_string(),
+            service: replica.service_name.to_string(),
+        };
+        let room = Room {
+            available: ByteSize(stats.bytes.available.try_into().unwrap_or(0)),
+            total: ByteSize(stats.bytes.total.unsigned_abs()),
+        };
+        measured.insert(space, room);
+    }
+    measured
+}
+
 fn room_at(path: &Path) -> Option<Room> {
     let stat = rustix::fs::statvfs(path).ok()?;
     let [available, total] =

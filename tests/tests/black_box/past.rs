@@ -260,6 +260,31 @@ fn a_crash_stays_readable_after_many_deployments() {
 }
 
 #[test]
+fn logs_stay_readable_through_a_drain_and_a_restore_and_a_silent_node_is_named() {
+    let Some(cluster) = &Kubernetes::start_with(start) else {
+        return;
+    };
+    let editor = add_user(cluster, "ann", "edit");
+    let _ = apply(cluster, &shop("1"));
+    let search = format!("{editor} logs shop/web --grep started");
+    let _ = until_lines(cluster, &search, 2);
+    let _ = run(cluster, "node drain h2 --wait").ok();
+    let _ = until_lines(cluster, &search, 3);
+
+    let backup = cluster.back_up();
+    let _ = apply(cluster, &shop("2"));
+    let _ = until_lines(cluster, &search, 5);
+    cluster.restore(&backup);
+    // The restored state knows nothing of the second release.
+    let _ = until_lines(cluster, "logs shop/web --grep started.version.2", 2);
+
+    cluster.process("agent", "h2").kill();
+    let partial = run(cluster, "logs shop/web --grep started.version.2");
+    assert_eq!(partial.out.lines().count(), 2);
+    assert!(partial.err.contains("h2"), "{partial:?}");
+}
+
+#[test]
 fn a_long_log_is_compressed_and_loses_no_line_to_a_power_cut_or_a_clock_step() {
     const LINES: usize = 300_000;
     let cluster = &Cluster::start_on_disks(ClusterSpec { agents: 1, ..SHAPE }, FileSystem::Ext4);

@@ -50,12 +50,12 @@ pub struct LogQuery {
     pub filter: LineFilter,
 }
 
-/// Tells the replicas of a namespace from those of a deleted one with the same name. The default accepts all.
+/// Distinguishes the replicas of a namespace from those of a deleted one with the same name. The default accepts all.
 #[derive(Debug, Clone, Default)]
 pub struct NamespaceStart {
     /// A replica whose log begins earlier is left out, with its later lines too: a partitioned node may have kept it running.
     pub since_ns: u64,
-    /// The replicas that the node is told to run. They are accepted whatever its clock has been.
+    /// The replicas that the node is assigned to run. They are accepted whatever its clock has been.
     pub running: BTreeSet<ReplicaId>,
 }
 

@@ -86,6 +86,18 @@ fn a_claim_has_its_new_size_once_the_file_system_has_grown() {
 }
 
 #[test]
+fn a_volume_that_is_almost_full_is_a_problem() {
+    let Some(site) = Site::start(ONE_NODE) else { return };
+    site.apply(&[claim("db"), stateful_set("db", &pod_spec("db"))]);
+    site.run(
+        "db",
+        "head -c $(($(stat -f -c '%a * %S' /data) - 1000000)) /dev/zero >/data/file",
+    );
+    site.until_prints("cluster status", &["volume almost full", "volume db on node h2"]);
+    site.finish();
+}
+
+#[test]
 fn a_block_volume_is_a_device_that_keeps_its_data_on_another_node() {
     let Some(site) = Site::start(TWO_NODES) else { return };
     let mut block = claim("db");

@@ -390,6 +390,7 @@ impl NodeDatapath {
         let vxlan = self.names.tunnel_links().vxlan;
         let mut inventory = Inventory::read(&self.links, &[self.names.link.as_str(), vxlan.as_str()]).await?;
         inventory.add_service_objects(&self.links, plan.has_ipv6()).await?;
+        inventory.remove_probe_routes(plan.gateway.subnet);
         Ok(inventory)
     }
 

@@ -2,6 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use gantry_model::net::Ipv4Net;
+use gantry_netplan::{ProbeAddresses, mapped_ipv6};
+
 use crate::links::Links;
 use crate::{NetworkError, sysctl};
 
@@ -33,8 +36,30 @@ impl Inventory {
         Ok(())
     }
 
+    /// Leaves out the routes to the probes of the node with this subnet. The prober adds them by itself, also during a repair.
+    pub(crate) fn remove_probe_routes(&mut self, subnet: Ipv4Net) {
+        let probes = ProbeAddresses::of(subnet);
+        for address in [probes.client, probes.server] {
+            self.0.remove(&format!("route {}", Ipv4Net::new(address, 32)));
+            self.0.remove(&format!("route {}/128", mapped_ipv6(address)));
+        }
+    }
+
     /// Returns the objects that `before` lacks.
     pub(crate) fn added_since(&self, before: &Self) -> Vec<String> {
         self.0.difference(&before.0).cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_routes_of_probes_are_not_reported_as_restored() {
+        let routes = ["10.128.1.0/32", "10.128.1.7/32", "10.128.1.255/32"];
+        let mut after = Inventory(routes.iter().map(|route| format!("route {route}")).collect());
+        after.remove_probe_routes("10.128.1.0/24".parse().unwrap());
+        assert_eq!(after.added_since(&Inventory(BTreeSet::new())), ["route 10.128.1.7/32"]);
     }
 }

@@ -182,6 +182,18 @@ impl Links {
         Ok(())
     }
 
+    /// Removes the routes that [`ensure_peer_routes`] has set for the node with this gateway address.
+    pub(crate) async fn remove_ipv6_routes_via(&self, gateway: Ipv4Addr) -> Result<(), NetworkError> {
+        let next_hop = RouteAttribute::Gateway(RouteAddress::Inet6(mapped_ipv6(gateway)));
+        for route in self.ipv6_routes().await? {
+            if route.attributes.contains(&next_hop) {
+                let removed = self.handle.route().del(route).execute().await;
+                removed.context(|| format!("remove an IPv6 route via {gateway}"))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the destination and output link of each of Gantry's /128 routes.
     pub(crate) async fn ipv6_host_routes(&self) -> Result<BTreeMap<Ipv6Addr, u32>, NetworkError> {
         let routes = self.ipv6_routes().await?;

@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use futures::{StreamExt, TryStreamExt};
-use gantry_netplan::{Plan, TunnelEnd, mapped_ipv6_net};
+use gantry_netplan::{Plan, TunnelEnd, mapped_ipv6, mapped_ipv6_net};
 use nix::errno::Errno;
 use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::neighbour::NeighbourFlags;
+use rtnetlink::packet_route::neighbour::{NeighbourFlags, NeighbourMessage};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteProtocol, RouteScope, RouteType};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rtnetlink::{IpVersion, RouteMessageBuilder};
@@ -81,6 +81,36 @@ impl Links {
             }
         }
         Ok(())
+    }
+
+    /// Removes the FDB entries, neighbor entries and IPv6 routes of nodes that have left the plan.
+    pub(crate) async fn remove_stale_tunnel_peers(&self, link: &Link, plan: &Plan) -> Result<(), NetworkError> {
+        let gateways: BTreeSet<Ipv4Addr> = plan.tunnel_ends().iter().map(|end| end.gateway).collect();
+        let neighbors = self.handle.neighbours();
+        for (index, gateway) in self.static_neighbors().await? {
+            if index != link.index || gateways.contains(&gateway) {
+                continue;
+            }
+            if plan.has_ipv6() {
+                self.remove_ipv6_routes_via(gateway).await?;
+                let mut entry = neighbors.add(index, mapped_ipv6(gateway).into());
+                self.remove_neighbor(entry.message_mut().clone(), gateway).await?;
+            }
+            let mut entry = neighbors.add_bridge(index, &mac_of(gateway)).flags(NeighbourFlags::Own);
+            self.remove_neighbor(entry.message_mut().clone(), gateway).await?;
+            // This entry goes last, so that an agent that is interrupted finds the others again.
+            let mut entry = neighbors.add(index, gateway.into());
+            self.remove_neighbor(entry.message_mut().clone(), gateway).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes a neighbor or FDB entry of the node with this gateway address, if it exists.
+    async fn remove_neighbor(&self, entry: NeighbourMessage, gateway: Ipv4Addr) -> Result<(), NetworkError> {
+        match self.handle.neighbours().del(entry).execute().await {
+            Err(error) if errno(&error) == Some(Errno::ENOENT) => Ok(()),
+            removed => removed.context(|| format!("remove the tunnel entry for {gateway}")),
+        }
     }
 
     /// Sets the rules that select each other node's routing table by its mark.

@@ -392,6 +392,7 @@ impl Tunnels {
         links.set_tunnel_rules(plan).await?;
         if applied.link != link.index || applied.transports.keys().any(|end| !transports.contains_key(end)) {
             links.remove_stale_tunnel_routes(plan).await?;
+            links.remove_stale_tunnel_peers(&link, plan).await?;
         }
         applied.link = link.index;
         applied.transports = transports.clone();

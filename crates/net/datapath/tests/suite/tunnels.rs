@@ -2,9 +2,10 @@
 //! underlay. Needs root.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use gantry_model::spec::{PortMode, Protocol};
+use gantry_netplan::mapped_ipv6;
 
 use crate::lab::{
     self, Lab, OUTSIDE, RESPONSE_TIMEOUT, Replica, eventually, port, request_tcp, request_udp, service,
@@ -134,24 +135,39 @@ fn the_tunnel_of_a_joining_node_works_once_the_node_is_known() {
 }
 
 #[test]
-fn the_table_of_a_removed_node_is_emptied_also_after_a_restart() {
+fn the_entries_of_a_removed_node_are_deleted_also_after_a_restart() {
     let mut lab = Lab::start(4);
-    for (peer, restarts) in [(1, false), (2, true)] {
-        let id = lab.nodes[peer].id;
+    lab.enable_ipv6();
+    let replica = lab.nodes[3].replica(41);
+    let mut web = service(1, "web", &[&replica]);
+    web.networks.values_mut().for_each(|network| network.ipv6 = true);
+    lab.publish(&web);
+    for (peer, restarts) in [(1_u8, false), (2, true)] {
+        let id = lab.nodes[usize::from(peer)].id;
         let node = &mut lab.nodes[0];
-        let route = format!("default via 10.128.{}.1 ", peer + 1);
-        assert!(node.machine.ip("route show table all").contains(&route));
+        assert_eq!(tunnel_entries(&node.machine, peer + 1), [true; 5]);
         if restarts {
             node.restart();
         }
         node.network.peers.remove(&id);
         node.apply();
-        let routes = node.machine.ip("route show table all");
-        assert!(
-            !routes.contains(&route) && routes.contains("default via 10.128.4.1 "),
-            "{routes}"
-        );
+        assert_eq!(tunnel_entries(&node.machine, peer + 1), [false; 5]);
+        assert_eq!(tunnel_entries(&node.machine, 4), [true; 5]);
     }
+}
+
+/// Returns whether a machine has the routes, the neighbor entries and the FDB entry for the node with this number.
+fn tunnel_entries(machine: &lab::Machine, number: u8) -> [bool; 5] {
+    let gateway = Ipv4Addr::new(10, 128, number, 1);
+    let mapped = mapped_ipv6(gateway);
+    [
+        ("ip route show table all", format!("default via {gateway} ")),
+        ("ip -6 route show table all", format!("via {mapped} ")),
+        ("ip neigh show nud permanent", format!("{gateway} ")),
+        ("ip -6 neigh show nud permanent", format!("{mapped} ")),
+        ("bridge fdb show", format!("02:42:0a:80:{number:02x}:01 ")),
+    ]
+    .map(|(command, entry)| machine.command(command).contains(&entry))
 }
 
 #[test]

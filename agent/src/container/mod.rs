@@ -2,5 +2,6 @@
 
 pub(crate) mod attach;
 pub(crate) mod files;
+pub(crate) mod image_mounts;
 pub(crate) mod probe;
 pub(crate) mod process;

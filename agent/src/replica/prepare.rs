@@ -23,10 +23,11 @@ use gantry_runtime::{HostFile, LaunchOptions, UserIds};
 
 use super::error::PrepareError;
 use super::template::TemplateContext;
-use super::values::{Values, resolve_user};
+use super::values::{Values, read_file_values, resolve_user};
 use super::volumes::{CsiMounts, MountSteps, check_host_paths, check_present, prepare_shared};
 use super::{devices, joins, project_files, seccomp};
 use crate::container::files::{self, HostInfo};
+use crate::container::image_mounts::mount_images;
 use crate::data_dir::Record;
 use crate::drivers::{
     LaunchNetwork, LaunchSpec, ReadyImage, ReadyMount, ReadySource, Sandbox, VolumeOwner, cdi, volumes,
@@ -265,11 +266,12 @@ async fn prepare_content(
     let missing = project_files::missing_sources(&container);
     container.mounts.extend(shared_mounts);
     resolve_user(&mut container, &image.config.user).map_err(PrepareError::blocked)?;
+    let of_files = read_file_values(shared, item, &container).await?;
     // Fetching the image may have taken long, so the variables come from the newest assignments.
     Values::current(shared, item)
-        .resolve(&mut container)
+        .resolve(&mut container, &of_files)
         .map_err(PrepareError::blocked)?;
-    let mut others = mount_images(shared, item.namespace.as_str(), &container).await?;
+    let mut others = mount_images(&shared.drivers, item.namespace.as_str(), &container).await?;
     let csi = CsiMounts::take(shared, item, target, &mut container).await?;
     others.extend(sockets.into_iter().chain(csi.ready));
     for join in target.joins.iter() {
@@ -467,31 +469,6 @@ fn require_digests(node: &NodeAssignment, namespace: &Name, container: &Containe
         return Err(PrepareError::Blocked(reason));
     }
     Ok(())
-}
-
-async fn mount_images(shared: &Shared, namespace: &str, container: &ContainerSpec) -> Result<Vec<ReadyMount>, Failure> {
-    let mut mounts = Vec::new();
-    for mount in container.image_mounts.iter() {
-        if mount.target.starts_with(UNUSED_TARGET_PREFIX) {
-            continue;
-        }
-        let holder = ContainerSpec {
-            image: mount.image.clone(),
-            image_digest: mount.image_digest.clone(),
-            ..ContainerSpec::default()
-        };
-        let layers = shared.drivers.images.ensure(namespace, &holder).await?.layers;
-        let source = shared.drivers.volumes.mount_image(layers, mount.subpath.clone()).await;
-        mounts.push(ReadyMount {
-            target: mount.target.clone(),
-            read_only: true,
-            source: source.map_err(|failure| Failure {
-                reason: format!("failed to mount image {}: {}", mount.image, failure.reason),
-                retryable: failure.retryable,
-            })?,
-        });
-    }
-    Ok(mounts)
 }
 
 /// Returns the mounts that `target` inherits from `source`, and adds the configs and secrets that it inherits to `spec`.
@@ -753,9 +730,9 @@ fn host_files(
     node: &NodeAssignment,
     hostname: &str,
 ) -> Vec<HostFile> {
-    // The subdomain appears only in `/etc/hosts`, where `hostname -f` finds it.
+    // The subdomain appears only in `/etc/hosts`, where `hostname -f` finds it. A container's own host name is complete.
     let mut container = Cow::Borrowed(container);
-    if let Some(domain) = domain(item) {
+    if let Some(domain) = domain(item).filter(|_| container.hostname.is_none()) {
         container.to_mut().domainname = Some(domain);
     }
     let container = &*container;

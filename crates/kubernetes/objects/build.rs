@@ -15,7 +15,7 @@ use flate2::write::GzEncoder;
 const TABLE: &str = "src/schema/table.txt";
 
 /// The directory of the API version in that crate.
-const VERSION: &str = "src/v1_34";
+const VERSION: &str = "src/v1_36";
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed={TABLE}");

@@ -1,7 +1,8 @@
 //! Why the values of a container cannot be resolved. No error holds a value, which may be a secret.
 
+use gantry_model::Name;
 use gantry_model::limits::{ARGUMENT_BYTES_MAX, PATH_BYTES_MAX};
-use gantry_model::spec::{DataKind, DataMountError, DataReference};
+use gantry_model::spec::{DataKind, DataMountError, DataReference, FileKey};
 
 use super::PROCESS_BYTES_MAX;
 use crate::node::pod_tokens::TokenError;
@@ -15,6 +16,14 @@ pub(crate) enum ValueError {
     NotReceived { data: DataReference },
     #[error("{} has no key {key}", describe(data))]
     MissingKey { data: DataReference, key: String },
+    #[error("file {} of volume {} has no value for key {}", .0.path, .0.volume, .0.key)]
+    MissingFileKey(FileKey),
+    #[error("file {path} of volume {volume}: {reason}")]
+    EnvFile {
+        volume: Name,
+        path: String,
+        reason: EnvFileError,
+    },
     #[error(transparent)]
     Token(#[from] TokenError),
     #[error(transparent)]
@@ -33,6 +42,19 @@ pub(crate) enum ValueError {
     EmptySubpathVariable { name: String },
     #[error("subPathExpr expands to more than {PATH_BYTES_MAX} bytes")]
     SubpathTooLong,
+}
+
+/// Why a file with variables cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EnvFileError {
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error("not a regular file")]
+    NotRegular,
+    #[error("the files with the container's variables exceed {limit_mib} MiB")]
+    TooLarge { limit_mib: usize },
+    #[error("line {line}: expected KEY='VALUE', with single quotes")]
+    Syntax { line: usize },
 }
 
 /// The projected files that take too much memory.

@@ -2,6 +2,7 @@
 //!
 //! An error is the reason why a container cannot start yet. It never quotes a value.
 
+mod env_files;
 mod error;
 #[cfg(test)]
 mod tests;
@@ -23,6 +24,8 @@ use gantry_model::spec::{
     ProjectedFile, Projection, Protocol, ServiceLinks, TokenProjection, User, ValueSource, expand_variables, pod_uid,
 };
 
+use self::env_files::FileValues;
+pub(super) use self::env_files::read_file_values;
 use self::error::UserError;
 pub(super) use self::error::{SizeError, ValueError};
 use crate::node::cluster_view::ClusterView;
@@ -89,8 +92,8 @@ impl<'a> Values<'a> {
     }
 
     /// Gives a container an environment without references, and expands the variables in its command line and subpaths.
-    pub(super) fn resolve(&self, spec: &mut ContainerSpec) -> Result<(), ValueError> {
-        let mut variables = self.variables(spec)?;
+    pub(super) fn resolve(&self, spec: &mut ContainerSpec, of_files: &FileValues) -> Result<(), ValueError> {
+        let mut variables = self.variables(spec, of_files)?;
         for word in [&mut spec.entrypoint, &mut spec.command]
             .into_iter()
             .flatten()
@@ -110,7 +113,7 @@ impl<'a> Values<'a> {
         Ok(())
     }
 
-    fn variables(&self, spec: &ContainerSpec) -> Result<Variables, ValueError> {
+    fn variables(&self, spec: &ContainerSpec, of_files: &FileValues) -> Result<Variables, ValueError> {
         let mut variables = Variables {
             expansion: spec.expansion,
             ..Variables::default()
@@ -129,7 +132,7 @@ impl<'a> Values<'a> {
         for variable in spec.environment.iter() {
             let value = match &variable.value {
                 EnvValue::Text(text) => Some(variables.expand(text)?),
-                EnvValue::Source(source) => self.look_up(source, &mut variables)?,
+                EnvValue::Source(source) => self.look_up(source, of_files, &mut variables)?,
                 EnvValue::Unset => {
                     variables.values.insert(variable.name.clone(), None);
                     continue;
@@ -224,9 +227,18 @@ impl<'a> Values<'a> {
         Ok(Vec::from_iter(content.map(|content| (file.path.as_str(), content))))
     }
 
-    fn look_up(&self, value: &ValueSource, variables: &mut Variables) -> Result<Option<String>, ValueError> {
+    fn look_up(
+        &self,
+        value: &ValueSource,
+        of_files: &FileValues,
+        variables: &mut Variables,
+    ) -> Result<Option<String>, ValueError> {
         match value {
             ValueSource::Field(field) => Ok(Some(self.field(field))),
+            ValueSource::File(key) => match of_files.get(key) {
+                None if !key.is_optional => Err(ValueError::MissingFileKey(key.clone())),
+                found => Ok(found.cloned()),
+            },
             ValueSource::Key { source, key } => {
                 let text = self.record(source)?.map(|record| variables.read(record, key));
                 match text.transpose()?.flatten() {

@@ -53,7 +53,7 @@ fn with_values<T>(knows_secrets: bool, run: impl FnOnce(Values<'_>) -> T) -> T {
 fn process(fields: &str) -> Result<ContainerSpec, String> {
     let text = format!(r#"{{"image": "app", "expansion": "variables", "service_links": "api", {fields}}}"#);
     let mut spec: ContainerSpec = serde_json::from_str(&text).unwrap();
-    with_values(true, |values| values.resolve(&mut spec)).map_err(|error| error.to_string())?;
+    with_values(true, |values| values.resolve(&mut spec, &FileValues::new())).map_err(|error| error.to_string())?;
     Ok(spec)
 }
 
@@ -126,7 +126,7 @@ fn container_with_the_defaults_is_unchanged() {
         ..ContainerSpec::default()
     };
     let mut spec = original.clone();
-    with_values(true, |values| values.resolve(&mut spec)).unwrap();
+    with_values(true, |values| values.resolve(&mut spec, &FileValues::new())).unwrap();
     assert_eq!(spec, original);
 }
 

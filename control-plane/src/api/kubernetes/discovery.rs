@@ -30,8 +30,8 @@ pub fn version() -> Response {
     };
     let version = json!({
         "major": "1",
-        "minor": "34",
-        "gitVersion": "v1.34.3+gantry",
+        "minor": gantry_kube_objects::MINOR_VERSION,
+        "gitVersion": gantry_kube_objects::GIT_VERSION,
         "gitCommit": "",
         "gitTreeState": "",
         "buildDate": "",

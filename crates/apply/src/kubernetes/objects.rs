@@ -8,7 +8,7 @@ use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
 use gantry_kube_objects::types::{Access, split_api_version};
 use gantry_kube_objects::{Json as _, KubeKind, ResourceType, Status, convert, custom, defaults, strategy, validate};
-use gantry_kube_translate::{support, uid};
+use gantry_kube_translate::{pod, support, uid};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
@@ -232,8 +232,13 @@ fn type_of(object: &Object, defined: &[ResourceType], report: &mut Report) -> Op
     if let Some(found) = versions.clone().find(|resource| resource.api_version() == api_version) {
         return Some(found.clone());
     }
-    // The name of a custom group contains a dot.
     let group = object.group();
+    if let Some(remedy) = support::absent_kind(group, kind) {
+        let message = format!("Gantry does not serve this kind: {remedy}");
+        report.error(&object.origin, "kind", &message);
+        return None;
+    }
+    // The name of a custom group contains a dot.
     if !group.contains('.') || ResourceType::built_in().iter().any(|resource| resource.group == group) {
         let (path, message) = match versions.next() {
             Some(other) => (
@@ -267,6 +272,7 @@ fn check(resource: &ResourceType, object: &Object, report: &mut Report) -> Resul
     }
     let value = convert::to_storage(resource, value);
     warnings.extend(support::check(resource, &value)?);
+    pod::check(resource, &value)?;
     for warning in warnings {
         report.warn(&object.origin, &warning);
     }

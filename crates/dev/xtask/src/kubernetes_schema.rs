@@ -6,11 +6,11 @@ use std::process::{Command, Stdio};
 
 pub(crate) const TABLE: &str = "crates/kubernetes/objects/src/schema/table.txt";
 
-/// Runs the generator on a kube-apiserver executable and replaces the table with its output.
-pub(crate) fn generate(root: &Path, executable: Option<String>) -> Result<(), String> {
+/// Runs the generator on a checkout of Kubernetes and replaces the table with its output.
+pub(crate) fn generate(root: &Path, checkout: Option<String>) -> Result<(), String> {
     let output = Command::new("cargo")
         .args(["run", "--package=gantry-kube-objects", "--example=generate-schema"])
-        .arg(executable.ok_or("expected the path of kube-apiserver")?)
+        .arg(checkout.ok_or("expected the directory of Kubernetes")?)
         .stderr(Stdio::inherit())
         .output()
         .map_err(|error| format!("cannot run cargo: {error}"))?;

@@ -33,9 +33,8 @@ use std::process::ExitCode;
 const USAGE: &str = "usage: cargo xtask COMMAND
 
 commands:
-  kubernetes-schema FILE
-            Generate the table of Kubernetes types from the kube-apiserver executable FILE, which must be running as the
-            current context of kubectl
+  kubernetes-schema DIR
+            Generate the table of Kubernetes types from the checkout of Kubernetes in DIR
   lines     Print the production and test lines of Rust per feature
   package   Build and sign a Debian package, a tarball and their checksums
               --architecture NAME  amd64 or arm64; default: that of this machine

@@ -5,7 +5,7 @@
 use gantry_model::explain::{Blocker, Explanation, Filter, NodeRejection, WaitReason};
 use gantry_model::object::{Replica, StopCause};
 use gantry_model::phase::Phase;
-use gantry_model::spec::ServiceSpec;
+use gantry_model::spec::{ConstraintKey, ConstraintOp, ServiceSpec};
 use gantry_model::{ApiError, Cause, Warning};
 
 /// Renders why a pod has no node.
@@ -23,7 +23,12 @@ pub(crate) fn explanation(why: &Explanation, spec: &ServiceSpec) -> String {
     match &why.reason {
         Some(WaitReason::Unschedulable) if filter.is_some() => {
             let nodes: u32 = why.rejections.iter().map(|rejection| rejection.count).sum();
-            let hint = filter.and_then(scheduling_hint).unwrap_or(&why.hint);
+            let missing = missing_node(why, spec);
+            let missing = missing.map(|node| format!("no node is named {node}: correct the name, or join that node"));
+            let hint = missing
+                .as_deref()
+                .or_else(|| filter.and_then(scheduling_hint))
+                .unwrap_or(&why.hint);
             if spec.placement.gang.is_some() {
                 // The pod may fit by itself, so the rejections alone would mislead.
                 return with_hint(why.summary.clone(), hint);
@@ -50,6 +55,25 @@ pub(crate) fn explanation(why: &Explanation, spec: &ServiceSpec) -> String {
         ),
         _ => why.to_string(),
     }
+}
+
+/// Returns the node name that is a pod's only constraint, if every node fails that constraint.
+fn missing_node<'a>(why: &Explanation, spec: &'a ServiceSpec) -> Option<&'a str> {
+    let [only] = spec.placement.constraints.as_slice() else {
+        return None;
+    };
+    let is_name = only.key == ConstraintKey::Hostname
+        && matches!(
+            only.op,
+            ConstraintOp::Equal | ConstraintOp::In | ConstraintOp::InExactly
+        )
+        && only.values().count() == 1;
+    let is_cause = spec.placement.alternatives.is_empty()
+        && why
+            .rejections
+            .iter()
+            .all(|rejection| rejection.filter == Filter::Constraint);
+    (is_name && is_cause).then_some(only.value.as_str())
 }
 
 /// Uses the words of kube-scheduler where it has the filter.

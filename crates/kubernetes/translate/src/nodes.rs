@@ -23,9 +23,6 @@ use crate::storage::csi;
 use crate::tolerations::TAINT_UNSCHEDULABLE;
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, status_of, uid};
 
-/// The version of Kubernetes whose API is served.
-const KUBELET_VERSION: &str = "v1.34.3+gantry";
-
 /// Each effect of a taint, with its name in Kubernetes and in a node's label.
 const EFFECTS: [(TaintEffect, &str, &str); 3] = [
     (TaintEffect::PreferNoSchedule, "PreferNoSchedule", "prefer_no_schedule"),
@@ -415,7 +412,7 @@ fn status(node: &Node) -> Value {
             "machineID": "", "systemUUID": "", "bootID": "", "osImage": "", "kubeProxyVersion": "",
             "kernelVersion": facts.kernel,
             "containerRuntimeVersion": format!("gantry://{}", facts.version),
-            "kubeletVersion": KUBELET_VERSION,
+            "kubeletVersion": gantry_kube_objects::GIT_VERSION,
             "operatingSystem": facts.os,
             "architecture": facts.arch,
         },

@@ -28,6 +28,9 @@ const TABLES: &[(&str, &str)] = &[
     ("Networking", include_str!("support/network.txt")),
 ];
 
+/// The kinds of Kubernetes that are not served. A line has an API group, kinds, and what to do instead.
+const ABSENT: &str = include_str!("support/absent.txt");
+
 static RULES: LazyLock<BTreeMap<(&str, &str), Rule>> = LazyLock::new(|| {
     let rules = TABLES.iter().flat_map(|(_, table)| parse(table));
     rules
@@ -73,6 +76,20 @@ pub fn check(resource: &ResourceType, object: &Value) -> Result<Vec<String>, Sta
     }
 }
 
+/// Returns what to do instead, if Kubernetes has a kind that is not served.
+#[must_use]
+pub fn absent_kind(group: &str, kind: &str) -> Option<&'static str> {
+    let found = absent().find(|[own, kinds, _]| *own == group && kinds.split(',').any(|own| own == kind));
+    found.map(|[_, _, remedy]| remedy)
+}
+
+fn absent() -> impl Iterator<Item = [&'static str; 3]> {
+    ABSENT.lines().filter_map(|line| {
+        let mut columns = line.splitn(3, ' ');
+        Some([columns.next()?, columns.next()?, columns.next()?])
+    })
+}
+
 /// Returns the tables as Markdown, for the manual.
 #[must_use]
 pub fn reference() -> String {
@@ -103,6 +120,10 @@ pub fn reference() -> String {
             let note = rule.note.replace('|', "\\|");
             let _ = writeln!(text, "| {owner} | {fields} | {support}{unless} | {note} |");
         }
+    }
+    text += "\n## Absent APIs\n\n| Group | Kinds | Instead |\n|---|---|---|\n";
+    for [group, kinds, remedy] in absent() {
+        let _ = writeln!(text, "| `{group}` | {} | {remedy} |", kinds.replace(',', ", "));
     }
     text
 }
@@ -229,6 +250,13 @@ mod tests {
         };
         let wrong: Vec<_> = RULES.iter().filter(is_wrong).map(|(key, _)| key).collect();
         assert!(wrong.is_empty(), "{wrong:?}");
+    }
+
+    #[test]
+    fn no_absent_kind_is_served() {
+        for resource in ResourceType::built_in() {
+            assert_eq!(absent_kind(&resource.group, &resource.kind), None);
+        }
     }
 
     #[test]

@@ -1,10 +1,11 @@
 //! The parts of a spec that govern the lifecycle of containers and replicas.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use gantry_model::spec::{
-    Container, ContainerSpec, HealthCheck, HealthTest, Hooks, JoinKind, Probes, RestartCondition, RestartPolicy,
-    ServiceSpec,
+    Container, ContainerSpec, ExitCodes, HealthCheck, HealthTest, Hooks, JoinKind, Probes, RestartCondition,
+    RestartPolicy, ServiceSpec,
 };
 use gantry_model::{BoxedOrDefault, DurationMs, Name};
 use serde::{Deserialize, Serialize};
@@ -78,6 +79,9 @@ pub struct ContainerPolicy {
     pub skips_early_checks: bool,
     /// Applied when the container exits on its own.
     pub restart: RestartPolicy,
+    /// The exit codes after which it restarts. The condition of `restart` then applies only to failures without a code.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restarts_on: Option<Box<ExitCodes>>,
     /// Time from the beginning of a stop until SIGKILL.
     pub stop_grace: DurationMs,
     /// The least time between the stop signal and SIGKILL, unless `stop_grace` is zero. The shim ends a fenced container regardless.
@@ -108,6 +112,7 @@ impl ContainerPolicy {
             starts_before_ready: false,
             skips_early_checks: false,
             restart,
+            restarts_on: None,
             stop_grace: spec.stop_grace(),
             stop_grace_min: None,
             health: spec.healthcheck.as_deref().cloned(),
@@ -123,6 +128,25 @@ impl ContainerPolicy {
             policy.restart.condition = RestartCondition::OnFailure;
         }
         policy
+    }
+
+    /// Returns the policy for an exit with this code.
+    pub(crate) fn after_exit(&self, code: i32) -> Cow<'_, Self> {
+        let condition = match &self.restarts_on {
+            Some(codes) if codes.contains(code) => RestartCondition::Any,
+            // A container that a probe has stopped has failed, even with the code 0.
+            Some(_) if code != 0 => RestartCondition::None,
+            Some(_) | None => return Cow::Borrowed(self),
+        };
+        let mut policy = self.clone();
+        policy.restart.condition = condition;
+        Cow::Owned(policy)
+    }
+
+    /// Returns whether a successful exit is final, regardless of the restart condition.
+    pub(crate) fn completes_on_success(&self) -> bool {
+        let has_rule = self.restarts_on.as_ref().is_some_and(|codes| codes.contains(0));
+        self.role == Role::Init || (self.role == Role::Job && !has_rule)
     }
 
     /// Returns the health check to run, given that of the image.
@@ -210,11 +234,19 @@ fn member(spec: &ServiceSpec, container: &Container, role: Role) -> Member {
         policy.counts_starts = limit.is_some();
         policy.restart = spec.restart.clone().into_inner();
         policy.restart.restarts_interrupted &= !spec.mode.is_job() && !container.runs_once;
+        if let Some(codes) = &container.restarts_on {
+            policy.restarts_on = Some(codes.clone());
+            policy.restart.condition = match codes.is_inverted {
+                true => RestartCondition::OnFailure,
+                false => RestartCondition::None,
+            };
+        }
         // The kernel kills a container with the PID namespace that it has joined, which looks like an exit of its own.
         if container.joins.iter().any(|join| join.kind == JoinKind::Pid) {
             policy = policy.after_interruption();
         }
         if let Some(limit) = limit
+            && !spec.has_free_restarts()
             && policy.restart.max_attempts.is_none_or(|own| own >= limit)
         {
             // Enforce the limit locally: the leader would learn of the final failure too late to prevent another
@@ -240,8 +272,11 @@ fn member(spec: &ServiceSpec, container: &Container, role: Role) -> Member {
     }
     policy.counts_starts |= spec.behavior.retries_starts_in_place();
     policy.stops_in_turn = role == Role::Sidecar && spec.behavior.sidecars_stop_in_turn();
-    policy.fails_alone =
-        role.is_main() && spec.behavior.containers_fail_alone() && policy.restart.condition == RestartCondition::None;
+    let may_stay_failed = match &policy.restarts_on {
+        Some(codes) => !codes.is_inverted || codes.codes.iter().any(|code| *code != 0),
+        None => policy.restart.condition == RestartCondition::None,
+    };
+    policy.fails_alone = role.is_main() && spec.behavior.containers_fail_alone() && may_stay_failed;
     policy.reports_details = spec.behavior.reports_each_container();
     policy.stop_grace_min = spec.behavior.extends_grace_period().then_some(STOP_GRACE_MIN);
     if role == Role::Init {

@@ -12,6 +12,7 @@ mod manifests;
 mod node_agents;
 mod nodes;
 mod operator;
+mod versions;
 mod webhooks;
 
 mod storage;

@@ -12,8 +12,10 @@ message! { spec::EnvVar => api::EnvVar }
 oneof! { spec::EnvValue => api::EnvValue, kind: api::env_value::Kind { Text(text), Unset, Source(source) } default Self::Unset }
 
 oneof! { spec::ValueSource => api::ValueSource, kind: api::value_source::Kind {
-    Key { source, key } in api::DataKeyReference, Field(field),
+    Key { source, key } in api::DataKeyReference, Field(field), File(file),
 } }
+
+message! { spec::FileKey => api::FileKey }
 
 enumeration! { spec::Expansion => api::Expansion { Placeholders, Variables } default Placeholders }
 

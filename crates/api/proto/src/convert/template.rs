@@ -23,8 +23,10 @@ message! { spec::ContainerPort => api::ContainerPort }
 message! { spec::Container => api::Container {
     name = Self::default().name,
     spec, resources, sidecar, runs_once, pulls_at_start, start_after, probes, hooks, termination_message, shared_mounts, joins, ports,
-    keeps_unhealthy, starts_before_ready, restart_condition,
+    keeps_unhealthy, starts_before_ready, restart_condition, restarts_on,
 } }
+
+message! { spec::ExitCodes => api::ExitCodes }
 
 message! { spec::Join => api::Join }
 

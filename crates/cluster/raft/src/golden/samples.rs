@@ -169,6 +169,10 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
     container.spec.expansion = record(json!("variables"));
     container.spec.dns_policy = record(json!("cluster"));
     container.spec.writable_layer = record(json!("discard"));
+    let file = json!({ "file": { "volume": "cache", "path": "env", "key": "A", "is_optional": true } });
+    let variables: gantry_model::spec::Environment = record(json!({ "FROM_FILE": file }));
+    container.spec.environment = container.spec.environment.iter().chain(&*variables).cloned().collect();
+    container.restarts_on = record(json!({ "codes": [42], "is_inverted": false }));
     container.spec.run_as_group = Some(1000);
     container.spec.run_as_non_root = true;
     container.spec.create_subpaths = true;

@@ -31,6 +31,7 @@ impl<'a> JobResults<'a> {
         let spec = &*service.spec;
         let mut results = Self::default();
         let mut by_slot: BTreeMap<Slot, u32> = BTreeMap::new();
+        let has_free_restarts = spec.has_free_restarts();
         for replica in state
             .replicas_of(service.id)
             .filter(|replica| service.is_current(replica.revision))
@@ -40,7 +41,12 @@ impl<'a> JobResults<'a> {
             }
             let failure = failure_of(spec, replica);
             let is_counted = failure.is_some_and(|(effect, _)| effect != FailureEffect::Ignore);
-            let failures = replica.observed.restarts.saturating_add(is_counted.into());
+            let restarts = if has_free_restarts {
+                0
+            } else {
+                replica.observed.restarts
+            };
+            let failures = restarts.saturating_add(is_counted.into());
             results.failed_replicas += u32::from(is_counted);
             results.failures = results.failures.saturating_add(failures);
             if let Some((FailureEffect::FailJob, rule)) = failure {

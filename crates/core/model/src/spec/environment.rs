@@ -8,6 +8,7 @@ use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{DataReference, PodField};
+use crate::Name;
 use crate::boxed_or_default::static_default;
 
 /// The variables that a container adds to those of its image, in order. A later one replaces an earlier one of the same name, and with
@@ -60,6 +61,33 @@ pub enum ValueSource {
     },
     /// A field of the replica or its node.
     Field(PodField),
+    /// A key of a file that another container has written. Since cluster version 16.
+    File(FileKey),
+}
+
+/// A key of a file with lines such as `KEY='value'`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FileKey {
+    /// The shared volume with the file. It has neither projected files nor a driver.
+    pub volume: Name,
+    /// The path of the file in that volume.
+    pub path: String,
+    /// The key.
+    pub key: String,
+    /// Whether the container starts without the variable if the file or the key is missing.
+    pub is_optional: bool,
+}
+
+impl ValueSource {
+    /// Returns the key of a file, if that is the source.
+    #[must_use]
+    pub const fn file_key(&self) -> Option<&FileKey> {
+        match self {
+            Self::File(key) => Some(key),
+            Self::Key { .. } | Self::Field(_) => None,
+        }
+    }
 }
 
 /// The variables of a config or secret.
@@ -131,6 +159,11 @@ impl Environment {
             EnvValue::Source(source) => Some(&**source),
             EnvValue::Text(_) | EnvValue::Unset => None,
         })
+    }
+
+    /// Iterates over the keys that the node reads from files.
+    pub fn file_keys(&self) -> impl Iterator<Item = &FileKey> {
+        self.sources().filter_map(ValueSource::file_key)
     }
 
     /// Sets a variable, or with `None` unsets it. A sorted environment stays sorted, so that the order of edits creates no revision.

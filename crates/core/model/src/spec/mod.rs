@@ -67,7 +67,9 @@ pub use data_paths::DataPath;
 pub use demand::{DemandSpec, QUEUE_SIZE, QUEUE_TIMEOUT, SLEEP_AFTER};
 pub use devices::{DeviceGrant, GPU_KIND, WHOLE_DEVICE, format_devices, is_device, parse_device_fraction};
 pub use disruption::{Amount, SharedBudget};
-pub use environment::{EnvFrom, EnvValue, EnvVar, Environment, Expansion, ServiceLinks, ValueSource, expand_variables};
+pub use environment::{
+    EnvFrom, EnvValue, EnvVar, Environment, Expansion, FileKey, ServiceLinks, ValueSource, expand_variables,
+};
 pub use follow::{FOLLOW_INTERVAL, FollowSpec};
 pub use gang::{GANG_REPLICAS_MAX, Gang};
 pub use health::{HealthCheck, HealthTest};
@@ -117,7 +119,7 @@ pub use provenance::{Provenance, ProvenanceError};
 pub use replication::Replication;
 pub use resize::Resize;
 pub use resources::{BlockIo, GenericResource, MEMORY_LIMIT_MIN, Resources, SwapLimit};
-pub use restart::{RestartCondition, RestartPolicy};
+pub use restart::{ExitCodes, RestartCondition, RestartPolicy};
 pub use rollout::{
     CanaryStep, FailureAction, PROGRESS_DEADLINE, Replacement, RolloutEngine, RolloutLimits, RolloutStrategy,
     TrialConfig, UpdateConfig, UpdateOrder,

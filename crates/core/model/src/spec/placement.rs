@@ -71,7 +71,7 @@ pub struct Placement {
     /// How many slots precede the first one of a replicated service. A change fills the new slots, and scales in the others.
     #[serde(default, skip_serializing_if = "crate::boxed_or_default::is_default")]
     pub slot_offset: u32,
-    /// Whether paused nodes accept new replicas too.
+    /// Whether cordoned nodes accept new replicas too.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ignores_cordon: bool,
     /// How node-local data restricts placement.

@@ -42,6 +42,45 @@ pub enum RestartCondition {
     Any,
 }
 
+/// A set of exit codes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ExitCodes {
+    /// The codes in the set.
+    pub codes: Vec<i32>,
+    /// Whether the set has all other codes instead.
+    pub is_inverted: bool,
+}
+
+impl ExitCodes {
+    /// Returns whether the set has a code.
+    #[must_use]
+    pub fn contains(&self, code: i32) -> bool {
+        self.codes.contains(&code) != self.is_inverted
+    }
+
+    /// Returns the codes that are in either set, sorted.
+    #[must_use]
+    pub fn union(&self, other: &Self) -> Self {
+        let is_inverted = self.is_inverted || other.is_inverted;
+        let mut codes = [&self.codes[..], &other.codes[..]].concat();
+        codes.retain(|code| (self.contains(*code) || other.contains(*code)) != is_inverted);
+        codes.sort_unstable();
+        codes.dedup();
+        Self { codes, is_inverted }
+    }
+}
+
+impl From<RestartCondition> for ExitCodes {
+    /// The codes of the exits that trigger a restart.
+    fn from(condition: RestartCondition) -> Self {
+        Self {
+            codes: Vec::from_iter((condition == RestartCondition::OnFailure).then_some(0)),
+            is_inverted: condition != RestartCondition::None,
+        }
+    }
+}
+
 impl RestartPolicy {
     /// Returns the policy of a Compose service that sets none, and that nothing else marks as a server.
     #[must_use]

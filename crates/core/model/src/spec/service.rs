@@ -135,6 +135,12 @@ const _: () = assert!(size_of::<ServiceSpec>() + size_of::<super::Container>() <
 const _: () = assert!(size_of::<super::Container>() <= 1024);
 
 impl ServiceSpec {
+    /// Returns whether only the rules of its containers restart them. As in Kubernetes, that does not count towards a backoff limit.
+    #[must_use]
+    pub fn has_free_restarts(&self) -> bool {
+        self.restart.condition == super::RestartCondition::None && self.template.has_restart_rules()
+    }
+
     /// Returns the first of the [numbered slots](Self::numbered_slots), even if the count is 0.
     #[must_use]
     pub fn first_slot(&self) -> Slot {

@@ -143,6 +143,9 @@ pub struct Container {
     /// With `start_after`: which of its own exits restart it; all if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart_condition: Option<super::RestartCondition>,
+    /// The exit codes after which it restarts, in place of the service's restart condition. Since cluster version 16.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restarts_on: Option<Box<super::ExitCodes>>,
     /// The ports that it declares. A replica without a readiness check is ready when it listens on them.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub ports: BoxedOrDefault<Vec<ContainerPort>>,
@@ -348,11 +351,24 @@ impl ReplicaTemplate {
         let variables = self.all().flat_map(|container| {
             let keys = container.spec.environment.sources().filter_map(|value| match value {
                 ValueSource::Key { source, .. } => Some(source),
-                ValueSource::Field(_) => None,
+                ValueSource::Field(_) | ValueSource::File(_) => None,
             });
             container.spec.env_from.iter().map(|all| &all.source).chain(keys)
         });
         variables.chain(self.projected_files().filter_map(|file| file.source.reference()))
+    }
+
+    /// Returns whether a container decides by its exit code whether it restarts.
+    #[must_use]
+    pub fn has_restart_rules(&self) -> bool {
+        self.all().any(|container| container.restarts_on.is_some())
+    }
+
+    /// Returns whether a container has a variable from a file.
+    #[must_use]
+    pub fn reads_env_files(&self) -> bool {
+        self.all()
+            .any(|container| container.spec.environment.file_keys().next().is_some())
     }
 
     /// Returns the different tokens of the service account in the volumes.
@@ -460,6 +476,7 @@ impl Container {
             start_after: None,
             starts_before_ready: false,
             restart_condition: None,
+            restarts_on: None,
             ports: BoxedOrDefault::default(),
             probes: BoxedOrDefault::default(),
             hooks: BoxedOrDefault::default(),

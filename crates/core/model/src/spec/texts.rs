@@ -143,7 +143,7 @@ structs! {
     ConstraintSet { Other: constraints; }
     Container {
         Other: name spec resources sidecar runs_once pulls_at_start keeps_unhealthy start_after starts_before_ready
-            restart_condition ports probes hooks termination_message shared_mounts joins;
+            restart_condition restarts_on ports probes hooks termination_message shared_mounts joins;
     }
     ContainerPort { Other: name port protocol; }
     CookieAttributes { Other: domain same_site is_secure allows_scripts is_partitioned; }
@@ -169,6 +169,8 @@ structs! {
     }
     FixedResponse { Other: status reason; }
     FollowSpec { Other: versions interval window time_zone keeps_failed host_access applied_image; }
+    ExitCodes { Other: codes is_inverted; }
+    FileKey { Other: volume path key is_optional; }
     GenericResource { Other: kind value; }
     HealthCheck { Other: test interval timeout retries start_period start_interval; }
     Hooks { Other: post_start pre_stop; }
@@ -286,7 +288,7 @@ enums! {
     RolloutEngine { Window(Other: limits), Batches(Other: config), }
     RolloutStrategy { Rolling, Canary { Other: steps; }, BlueGreen { Other: hold; }, }
     SubjectAltName { Dns(Other: name), Uri(Other: uri), }
-    ValueSource { Key { Other: source key; }, Field(Other: field), }
+    ValueSource { Key { Other: source key; }, Field(Other: field), File(Other: key), }
 }
 
 without_strings! {

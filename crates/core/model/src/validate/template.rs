@@ -12,8 +12,8 @@ use crate::limits::{
     ARGUMENT_BYTES_MAX, CONTAINERS_MAX, DURATION_MAX, HOOKS_MAX, IDENTIFIER_BYTES_MAX, ITEMS_MAX, PATH_BYTES_MAX,
 };
 use crate::spec::{
-    Container, EndpointMode, ExecHook, HealthTest, Hook, HttpGet, JoinKind, JoinSource, Mode, Probe, ProbeAction,
-    ReplicaTemplate, Replication, ServiceSpec,
+    Container, EndpointMode, ExecHook, FileKey, HealthTest, Hook, HttpGet, JoinKind, JoinSource, Mode, Probe,
+    ProbeAction, ReplicaTemplate, Replication, ServiceSpec,
 };
 use crate::{ByteSize, DurationMs, Name};
 
@@ -22,6 +22,9 @@ const PERIOD_MIN: DurationMs = DurationMs(100);
 
 /// Joins per container; each is resolved at every start.
 const JOINS_MAX: usize = 64;
+
+/// Exit codes in a set. A process has no more.
+const EXIT_CODES_MAX: usize = 256;
 
 pub(super) fn check_template(at: Field<'_>, spec: &ServiceSpec) {
     let template = &spec.template;
@@ -136,8 +139,30 @@ fn container(at: Field<'_>, container: &Container, spec: &ServiceSpec, names: &m
     if let Some(message) = &container.termination_message {
         target(at.key("termination_message").key("path"), &message.path);
     }
+    if let Some(restarts_on) = &container.restarts_on {
+        at.key("restarts_on").count(restarts_on.codes.len(), EXIT_CODES_MAX);
+        if container.is_auxiliary() || container.runs_once {
+            at.key("restarts_on")
+                .reject("cannot be combined with 'sidecar', 'start_after' or 'runs_once'");
+        }
+    }
+    for key in container.spec.environment.file_keys() {
+        file_key(at.key("spec").key("environment"), key, template);
+    }
     shared_mounts(at.key("shared_mounts"), container, template);
     joins(at.key("joins"), container, template);
+}
+
+fn file_key(at: Field<'_>, key: &FileKey, template: &ReplicaTemplate) {
+    check_subpath(at, &key.path);
+    at.length(key.key.len(), PATH_BYTES_MAX);
+    let volume = template.volume(&key.volume);
+    if !volume.is_some_and(|volume| volume.projection.is_none() && volume.csi.is_none()) {
+        at.reject(format_args!(
+            "'{}' is not a shared volume that starts empty",
+            key.volume
+        ));
+    }
 }
 
 /// A container inherits volumes from at most one earlier container of its replica, so that the agent follows a finite chain.

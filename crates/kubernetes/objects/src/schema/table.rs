@@ -123,3 +123,15 @@ fn parse_type(text: &'static str) -> Node {
         _ => named(text).map_or(Kind::Leaf(text), Kind::BuiltIn),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::{GIT_VERSION, MINOR_VERSION};
+
+    #[test]
+    fn the_table_is_that_of_the_announced_version() {
+        let heading = include_str!("table.txt").lines().next().unwrap_or_default();
+        assert!(heading.ends_with(&format!(" 1.{MINOR_VERSION}.")), "{heading}");
+        assert!(GIT_VERSION.starts_with(&format!("v1.{MINOR_VERSION}.")));
+    }
+}

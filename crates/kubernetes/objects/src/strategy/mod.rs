@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 pub use self::service::allocated_twice;
+pub use self::warnings::pod_path;
 use crate::defaults::{self, JOB_LABELS, set_key};
 use crate::json::is_empty;
 use crate::kind::KubeKind;
@@ -64,30 +65,9 @@ pub fn prepare(resource: &ResourceType, subresource: &str, old: Option<&Value>, 
         }
         _ => {}
     }
-    let mut warnings = remove_restart_policies(resource, new);
     set_generation(resource, old, new);
-    warnings.extend(warnings::of(resource, old, new));
+    let mut warnings = warnings::of(resource, old, new);
     warnings.extend(remove_duplicate_owners(new));
-    warnings
-}
-
-/// Removes the restart policies of containers other than that of a sidecar, which need a feature gate, and returns a warning for each.
-fn remove_restart_policies(resource: &ResourceType, object: &mut Value) -> Vec<String> {
-    let mut warnings = Vec::new();
-    let path = warnings::pod_path(resource.built_in_kind());
-    let Some(spec) = object.existing_mut(path).filter(|_| !path.is_empty()) else {
-        return warnings;
-    };
-    for list in ["containers", "initContainers"] {
-        for (index, container) in spec.items_mut(list).iter_mut().enumerate() {
-            let is_sidecar = list == "initContainers" && container.text("restartPolicy") == "Always";
-            if !is_sidecar && container.remove_at("restartPolicy").is_some() {
-                warnings.push(format!(
-                    "{path}.{list}[{index}].restartPolicy: is ignored, except for Always in an init container"
-                ));
-            }
-        }
-    }
     warnings
 }
 

@@ -61,7 +61,8 @@ const REPLACED_ANNOTATIONS: [(&str, &str); 6] = [
 ];
 
 /// Returns the path of the `PodSpec` in a kind; empty if it has none.
-pub(super) fn pod_path(kind: KubeKind) -> &'static str {
+#[must_use]
+pub fn pod_path(kind: KubeKind) -> &'static str {
     match kind {
         KubeKind::Pod => "spec",
         KubeKind::PodTemplate => "template.spec",

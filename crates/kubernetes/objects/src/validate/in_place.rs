@@ -13,11 +13,12 @@ use crate::strategy::qos_class;
 const CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
 
 /// The fields of a container that an ephemeral one must not have.
-const FORBIDDEN_FIELDS: [&str; 8] = [
+const FORBIDDEN_FIELDS: [&str; 9] = [
     "ports",
     "resources",
     "resizePolicy",
     "restartPolicy",
+    "restartPolicyRules",
     "livenessProbe",
     "readinessProbe",
     "startupProbe",

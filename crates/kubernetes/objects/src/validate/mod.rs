@@ -100,8 +100,7 @@ pub fn validate(resource: &ResourceType, subresource: &str, old: Option<&Value>,
 /// Checks the name, whose format depends on the type.
 fn identity(resource: &ResourceType, metadata: &Field<'_>) {
     let format = match resource.built_in_kind() {
-        KubeKind::Namespace | KubeKind::StatefulSet => "label",
-        KubeKind::Service => "service-name",
+        KubeKind::Namespace | KubeKind::Service | KubeKind::StatefulSet => "label",
         KubeKind::APIService => "segment",
         KubeKind::IPAddress => "ip",
         KubeKind::Role

@@ -14,6 +14,12 @@ const VARIABLE_FIELDS: &str = "metadata.name metadata.namespace metadata.uid spe
     status.hostIPs status.podIP status.podIPs";
 const VOLUME_FIELDS: &str = "metadata.annotations metadata.labels metadata.name metadata.namespace metadata.uid";
 
+/// The limit of the kernel.
+const HOST_NAME_BYTES_MAX: usize = 64;
+
+/// Restart rules per container, as in Kubernetes.
+const RESTART_RULES_MAX: usize = 20;
+
 /// Checks a whole object.
 pub(super) fn check_kind(kind: KubeKind, field: &Field<'_>) {
     if kind == KubeKind::Pod {
@@ -181,6 +187,8 @@ fn spec(spec: &Field<'_>, claims: &[Value]) {
     section("PodSpec", spec);
     containers(spec, &volumes(spec, claims));
     host(spec);
+    host_name_override(spec);
+    env_files(spec);
     pod_resources(spec);
     if !spec.text("os.name").is_empty() {
         spec.get("os.name")
@@ -188,6 +196,29 @@ fn spec(spec: &Field<'_>, claims: &[Value]) {
             .one_of(&["linux", "windows"]);
     }
     dns(spec);
+}
+
+fn host_name_override(spec: &Field<'_>) {
+    let name = spec.get("hostnameOverride");
+    for other in ["hostNetwork", "setHostnameAsFQDN"] {
+        name.forbidden_if(spec.is_true(other), &format!("cannot be combined with {other}"));
+    }
+    if name.text("").len() > HOST_NAME_BYTES_MAX {
+        name.too_long(HOST_NAME_BYTES_MAX);
+    }
+}
+
+/// Checks that the file of each `fileKeyRef` is in an `emptyDir`.
+fn env_files(spec: &Field<'_>) {
+    let containers = spec.each("containers").chain(spec.each("initContainers"));
+    let variables = containers.flat_map(|container| container.each("env"));
+    for variable in variables.filter(|variable| variable.has("valueFrom.fileKeyRef")) {
+        let name = variable.get("valueFrom.fileKeyRef.volumeName");
+        match spec.items("volumes").iter().find(|volume| volume["name"] == *name) {
+            Some(volume) => name.invalid_if(!volume.has("emptyDir"), "must be an emptyDir volume"),
+            None => name.not_found(),
+        }
+    }
 }
 
 /// Checks the volumes and returns the names that can be mounted.
@@ -314,6 +345,7 @@ fn mounts(container: &Field<'_>) {
 fn container(container: &Field<'_>) {
     mounts(container);
     resize_policy(&container.get("resizePolicy"));
+    restart_rules(container);
     for source in container.items("envFrom") {
         let is_ambiguous = source.has("configMapRef") == source.has("secretRef");
         container
@@ -338,6 +370,22 @@ fn container(container: &Field<'_>) {
     grace.invalid_if(!grace.is_null(), "must not be set for readiness probes");
 }
 
+fn restart_rules(container: &Field<'_>) {
+    if !container.has("restartPolicyRules") {
+        return;
+    }
+    let rules = container.get("restartPolicyRules");
+    // Release 0.1.0 removed the policy and kept the rules.
+    let is_new = rules.old.is_none() || rules.is_changed();
+    if is_new && !rules.items("").is_empty() && !container.has("restartPolicy") {
+        container
+            .get("restartPolicy")
+            .required("must be set together with restartPolicyRules");
+    }
+    let detail = format!("must have at most {RESTART_RULES_MAX} items");
+    rules.invalid_if(rules.items("").len() > RESTART_RULES_MAX, &detail);
+}
+
 fn resize_policy(policies: &Field<'_>) {
     let mut resources = BTreeSet::new();
     for policy in policies.each("") {
@@ -358,7 +406,7 @@ fn variable(variable: &Field<'_>) {
     let count = source.as_object().map_or(0, |kinds| kinds.len()) + usize::from(variable.has("value"));
     if count != 1 || crate::json::is_empty(&source) {
         source.invalid(
-            "must have exactly one of fieldRef, resourceFieldRef, configMapKeyRef and secretKeyRef, and no value",
+            "must have exactly one of fieldRef, resourceFieldRef, configMapKeyRef, secretKeyRef and fileKeyRef, and no value",
         );
     }
 }

@@ -36,6 +36,7 @@ pub(super) fn check_kind(kind: KubeKind, field: &Field<'_>) {
             let mut metrics = field.items("spec.metrics").iter();
             let needs_pods = !metrics.any(|metric| matches!(metric.text("type"), "Object" | "External"));
             if field.integer("spec.minReplicas") == Some(0) && needs_pods {
+                field.get("spec.minReplicas").check("1..");
                 field
                     .get("spec.metrics")
                     .forbidden("scaling to zero needs an Object or External metric");

@@ -77,7 +77,11 @@ fn writes_are_answered_as_kubernetes_answers_them() {
         }
         let old = case.is_true("update").then(|| submit(None, object.clone()).0);
         let (stored, errors) = submit(old.as_ref(), changed(old.as_ref().unwrap_or(&object).clone(), &case));
-        let expected: BTreeSet<String> = case.strings("errors").into_iter().collect();
+        let mut expected: BTreeSet<String> = case.strings("errors").into_iter().collect();
+        // The record is from Kubernetes 1.34. Since 1.36, the name of a Service may start with a digit (RelaxedServiceNameValidation).
+        if object.text("kind") == "Service" && case["value"] == "1a" && old.is_none() {
+            expected.remove("metadata.name Invalid");
+        }
         let generation = stored.at("metadata.generation");
         let difference = if errors != expected {
             format!("missing {:?}, extra {:?}", &expected - &errors, &errors - &expected)
@@ -195,21 +199,53 @@ fn selectors_that_match_nothing_and_overlapping_files_get_warnings() {
     );
 }
 
+/// The expectations follow the validation of Kubernetes 1.36 as published, and were not recorded.
 #[test]
-fn only_a_sidecar_keeps_its_restart_policy() {
-    let container = |name, policy| json!({"name": name, "image": "a", "restartPolicy": policy});
-    let spec = json!({"containers": [container("a", "Always")], "initContainers": [container("b", "Never"), container("c", "Always")]});
-    let (pod, errors) = submit(
-        None,
-        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}, "spec": spec}),
-    );
+fn restart_rules_variables_from_files_and_host_names_are_validated() {
+    let variable = json!({"name": "A", "valueFrom": {"fileKeyRef": {"volumeName": "e", "path": "a", "key": "A"}}});
+    let rule = json!({"action": "Restart", "exitCodes": {"operator": "In", "values": [42]}});
+    let container =
+        json!({"name": "a", "image": "a", "env": [variable], "restartPolicy": "Never", "restartPolicyRules": [rule]});
+    let volumes = json!([{"name": "e", "emptyDir": {}}, {"name": "h", "hostPath": {"path": "/"}}]);
+    let spec = json!({"hostnameOverride": "mail.example.com", "containers": [container], "volumes": volumes});
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}, "spec": spec});
+    let (stored, errors) = submit(None, pod.clone());
     assert_eq!(errors, BTreeSet::new());
-    let containers = pod
-        .items("spec.containers")
-        .iter()
-        .chain(pod.items("spec.initContainers"));
-    assert_eq!(
-        Vec::from_iter(containers.map(|container| container.text("restartPolicy"))),
-        ["", "", "Always"]
-    );
+    assert_eq!(stored["spec"]["containers"][0]["restartPolicy"], "Never");
+    let file = "containers/0/env/0/valueFrom/fileKeyRef";
+    for (path, value, expected) in [
+        ("hostnameOverride", json!("Mail"), "hostnameOverride Invalid"),
+        (
+            "hostnameOverride",
+            json!("a.".repeat(32) + "a"),
+            "hostnameOverride TooLong",
+        ),
+        ("containers/0/restartPolicy", json!(null), "restartPolicy Required"),
+        (
+            "containers/0/restartPolicy",
+            json!("Often"),
+            "restartPolicy NotSupported",
+        ),
+        (
+            "containers/0/restartPolicyRules/0/action",
+            json!("Stop"),
+            "action NotSupported",
+        ),
+        (
+            "containers/0/restartPolicyRules/0/exitCodes",
+            json!(null),
+            "exitCodes Required",
+        ),
+        (&format!("{file}/volumeName"), json!("h"), "volumeName Invalid"),
+        (&format!("{file}/volumeName"), json!("absent"), "volumeName NotFound"),
+        (&format!("{file}/path"), json!("../a"), "path Invalid"),
+    ] {
+        let mut invalid = pod.clone();
+        *invalid["spec"].pointer_mut(&format!("/{path}")).expect("it exists") = value;
+        let errors = Vec::from_iter(submit(None, invalid).1);
+        assert!(
+            matches!(&errors[..], [error] if error.ends_with(expected)),
+            "{path}: {errors:?}"
+        );
+    }
 }

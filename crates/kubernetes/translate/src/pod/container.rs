@@ -3,13 +3,13 @@
 use gantry_kube_objects::Json;
 use gantry_model::container::PullPolicy;
 use gantry_model::spec::{
-    Container, ContainerPort, ContainerSpec, DnsPolicy, Expansion, GenericResource, HealthCheck, HealthTest, Protocol,
-    PullOptions, Resources, ServiceLinks, TerminationMessage, WritableLayer,
+    Container, ContainerPort, ContainerSpec, DnsPolicy, ExitCodes, Expansion, GenericResource, HealthCheck, HealthTest,
+    Protocol, PullOptions, Resources, RestartCondition, ServiceLinks, TerminationMessage, WritableLayer,
 };
 use gantry_model::{ByteSize, DurationMs, ImageReference, MilliCpu};
 use serde_json::Value;
 
-use super::{Translation, absolute, amount, number, optional_text, seconds};
+use super::{Translation, absolute, amount, number, optional_text, restart_condition, seconds};
 
 /// The default of `terminationGracePeriodSeconds`.
 const GRACE_PERIOD_DEFAULT: DurationMs = DurationMs::secs(30);
@@ -36,8 +36,8 @@ impl Translation<'_> {
                 continue;
             };
             container.sidecar = is_init && source.text("restartPolicy") == "Always";
-            if !is_init && source.has("restartPolicy") && source.at("restartPolicy") != self.pod.at("restartPolicy") {
-                self.warn(&format!("{path}.restartPolicy"), "the policy of the pod applies");
+            if !container.sidecar {
+                container.restarts_on = restarts_on(source, self.spec.restart.condition).map(Box::new);
             }
             if !is_init || container.sidecar {
                 container.ports = ports(source).into();
@@ -132,6 +132,22 @@ impl Translation<'_> {
     }
 }
 
+/// Returns the exit codes after which a container restarts, unless they are those of its pod. `Restart` is the only action of a rule, so
+/// their order does not matter.
+fn restarts_on(source: &Value, of_pod: RestartCondition) -> Option<ExitCodes> {
+    let policy = optional_text(source, "restartPolicy")?;
+    let mut all = ExitCodes::from(restart_condition(&policy));
+    for rule in source.items("restartPolicyRules") {
+        let values = rule.items("exitCodes.values").iter();
+        let possible = values.filter_map(|value| number::<u8>(value, ""));
+        all = all.union(&ExitCodes {
+            codes: possible.map(i32::from).collect(),
+            is_inverted: rule.text("exitCodes.operator") == "NotIn",
+        });
+    }
+    (all != of_pod.into()).then_some(all)
+}
+
 fn has_pod_resources(pod: &Value) -> bool {
     request(pod, "cpu").is_some() || request(pod, "memory").is_some()
 }
@@ -143,6 +159,7 @@ fn process(pod: &Value, source: &Value) -> ContainerSpec {
         entrypoint: words("command"),
         command: words("args"),
         working_dir: optional_text(source, "workingDir").map(|path| absolute(&path)),
+        hostname: optional_text(pod, "hostnameOverride"),
         tty: source.is_true("tty"),
         stdin_open: source.is_true("stdin"),
         // Kubernetes ignores the image's.

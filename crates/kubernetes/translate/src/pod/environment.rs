@@ -2,10 +2,10 @@
 
 use gantry_kube_objects::{FieldError, Json};
 use gantry_model::spec::{
-    ContainerSpec, DataKind, DataReference, EnvFrom, EnvValue, EnvVar, LABEL_COMPLETION_INDEX, PodField, PodNaming,
-    ValueSource,
+    ContainerSpec, DataKind, DataReference, EnvFrom, EnvValue, EnvVar, FileKey, LABEL_COMPLETION_INDEX, PodField,
+    PodNaming, ValueSource,
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::container::{limit, request};
 use super::{Translation, amount};
@@ -39,6 +39,11 @@ impl Translation<'_> {
                 key(DataKind::Secret, from.at("secretKeyRef")).into()
             } else if from.has("configMapKeyRef") {
                 key(DataKind::Config, from.at("configMapKeyRef")).into()
+            } else if from.has("fileKeyRef") {
+                let Some(key) = self.file_key(&format!("{path}.env[{index}].valueFrom"), from.at("fileKeyRef")) else {
+                    continue;
+                };
+                ValueSource::File(key).into()
             } else {
                 ValueSource::Field(self.field(&format!("{path}.env[{index}].valueFrom"), from, container)).into()
             };
@@ -46,6 +51,18 @@ impl Translation<'_> {
             variables.push(EnvVar { name, value });
         }
         spec.environment = variables.into_iter().collect();
+    }
+
+    /// Translates a `fileKeyRef`, and declares its volume, which no container has to mount.
+    fn file_key(&mut self, path: &str, selector: &Value) -> Option<FileKey> {
+        let named = json!({"name": selector.text("volumeName")});
+        self.declare_unmounted(path, &named);
+        Some(FileKey {
+            volume: self.name(path, &named)?,
+            path: selector.text("path").trim_start_matches('/').to_string(),
+            key: selector.text("key").to_string(),
+            is_optional: selector.is_true("optional"),
+        })
     }
 
     /// Translates the `fieldRef` or `resourceFieldRef` of `selector`. The latter refers to `container` unless it names another.

@@ -47,6 +47,16 @@ pub(crate) fn ephemeral_container(
             .errors
             .push(FieldError::forbidden(format!("{path}.volumeDevices"), reason));
     }
+    if source
+        .items("env")
+        .iter()
+        .any(|variable| variable.has("valueFrom.fileKeyRef"))
+    {
+        let reason = "an ephemeral container cannot have variables from files: mount their volume instead";
+        translation
+            .errors
+            .push(FieldError::forbidden(format!("{path}.env"), reason));
+    }
     let mut reused = Container::default();
     let mut own_mounts = Vec::new();
     for mount in source.items("volumeMounts") {
@@ -67,6 +77,7 @@ pub(crate) fn ephemeral_container(
     let mut volumes = translation.spec.template.volumes.into_inner();
     volumes.retain(|volume| container.shared_mounts.iter().any(|mount| mount.volume == volume.name));
     let first = running.first();
+    container.spec.hostname.clone_from(&first.spec.hostname);
     container.spec.dns.clone_from(&first.spec.dns);
     container.spec.dns_search.clone_from(&first.spec.dns_search);
     container.spec.dns_opt.clone_from(&first.spec.dns_opt);

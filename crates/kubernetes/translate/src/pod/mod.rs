@@ -21,6 +21,7 @@ mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_kube_objects::strategy::pod_path;
 use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_model::csi::ClaimAccess;
 use gantry_model::limits::{DURATION_MAX, SPEC_BYTES_MAX};
@@ -100,12 +101,52 @@ pub fn translate(
     for warning in translation.warnings {
         write.warn(warning);
     }
+    if let Some(admitted) = admitted {
+        keep_host_name(write, input, admitted, &mut translation.spec);
+    }
     translation.spec.template.runtime = runtime_classes::of_pod(write.state(), input.template.at("spec"));
     runtime_classes::reserve_overhead(classed.template.at("spec"), &mut translation.spec);
     placement::apply(write, &classed, &mut translation.spec)?;
     network::attach(input, &mut translation.spec)?;
     crate::provided::keep_referenced(write, input.namespace.as_str(), &translation.spec)?;
     Ok(translation.spec)
+}
+
+/// Release 0.1.0 stored `hostnameOverride` without effect. A write that leaves the template as it is must not replace those pods.
+fn keep_host_name(write: &mut Write<'_>, input: &Input<'_>, admitted: &ServiceSpec, spec: &mut ServiceSpec) {
+    if admitted.template.first().spec.hostname.is_none() && spec.template.first().spec.hostname.is_some() {
+        spec.containers_mut().for_each(|container| container.hostname = None);
+        let path = input.path;
+        write.warn(format!("{path}.hostnameOverride: takes effect with the next rollout"));
+    }
+}
+
+/// Checks the pod template of a valid object as far as that needs no cluster. It is the first step of [`translate`].
+///
+/// # Errors
+/// Fails with 422 if the template has a value that no cluster can carry out.
+pub fn check(resource: &ResourceType, object: &Value) -> Result<(), Status> {
+    let kind = resource.built_in_kind();
+    let path = pod_path(kind);
+    let is_run = !path.is_empty() && kind != KubeKind::PodTemplate;
+    let Some(namespace) = Name::new(object.text("metadata.namespace")).ok().filter(|_| is_run) else {
+        return Ok(());
+    };
+    let name = object.text("metadata.name");
+    let input = Input {
+        namespace: &namespace,
+        resource,
+        name,
+        template: object.at(path.strip_suffix(".spec").unwrap_or_default()),
+        path,
+        naming: PodNaming::Fixed(name.to_string()),
+        claim_templates: object.items("spec.volumeClaimTemplates"),
+    };
+    let mut translation = Translation::of(&input, &Value::Null);
+    if !translation.errors.is_empty() {
+        return Err(Status::invalid(resource, name, &translation.errors));
+    }
+    network::attach(&input, &mut translation.spec)
 }
 
 /// Returns the configs and secrets that the containers of `pod`, a `PodSpec` in `object`, can read. Fails with 422 if it is too
@@ -297,13 +338,18 @@ fn readiness_gates(pod: &Value) -> Vec<String> {
         .collect()
 }
 
+/// Parses the `restartPolicy` of a pod or container.
+fn restart_condition(policy: &str) -> RestartCondition {
+    match policy {
+        "Never" => RestartCondition::None,
+        "OnFailure" => RestartCondition::OnFailure,
+        _ => RestartCondition::Any,
+    }
+}
+
 fn restart_policy(pod: &Value) -> RestartPolicy {
     RestartPolicy {
-        condition: match pod.text("restartPolicy") {
-            "Never" => RestartCondition::None,
-            "OnFailure" => RestartCondition::OnFailure,
-            _ => RestartCondition::Any,
-        },
+        condition: restart_condition(pod.text("restartPolicy")),
         delay: RESTART_DELAY,
         delay_max: RESTART_DELAY_MAX,
         is_first_immediate: true,

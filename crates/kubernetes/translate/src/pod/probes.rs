@@ -10,7 +10,8 @@ use serde_json::Value;
 
 use super::{Translation, absolute, number, optional_text, seconds};
 
-/// The `User-Agent` of the kubelet's probes and hooks, by which servers recognize them.
+/// The `User-Agent` of the kubelet's probes and hooks, by which servers recognize them. They are part of a spec, so a later version would
+/// replace every pod.
 const PROBE_AGENT: &str = "kube-probe/1.34";
 const HOOK_AGENT: &str = "kube-lifecycle/1.34";
 

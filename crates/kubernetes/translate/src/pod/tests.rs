@@ -417,3 +417,30 @@ fn resources_of_the_pod_count_instead_of_those_of_its_containers() {
     assert_eq!(Setting::Limit.of_replica(&spec.template, "cpu"), 1000);
     assert!(spec.behavior.containers_share_limits);
 }
+
+#[test]
+fn restart_policy_and_rules_of_a_container_become_one_set_of_exit_codes() {
+    let rule =
+        |operator, values: &[i32]| json!({"action": "Restart", "exitCodes": {"operator": operator, "values": values}});
+    for (policy, rules, expected) in [
+        ("OnFailure", vec![], None),
+        ("OnFailure", vec![rule("In", &[42])], None),
+        ("Never", vec![], Some((vec![], false))),
+        ("Always", vec![rule("NotIn", &[1])], Some((vec![], true))),
+        (
+            "Never",
+            vec![rule("In", &[42, 300]), rule("In", &[7, 42])],
+            Some((vec![7, 42], false)),
+        ),
+        (
+            "Never",
+            vec![rule("NotIn", &[0, 1, 2]), rule("In", &[1])],
+            Some((vec![0, 2], true)),
+        ),
+    ] {
+        let container = json!({"name": "a", "restartPolicy": policy, "restartPolicyRules": rules});
+        let spec = valid(json!({"restartPolicy": "OnFailure", "containers": [container]}));
+        let found = spec.template.first().restarts_on.clone();
+        assert_eq!(found.map(|set| (set.codes, set.is_inverted)), expected, "{container}");
+    }
+}

@@ -161,6 +161,11 @@ impl Translation<'_> {
         }
     }
 
+    /// Declares the shared volume with the `name` of `named`, which the node needs although it may be in no container.
+    pub(super) fn declare_unmounted(&mut self, path: &str, named: &Value) {
+        self.volume(path, named);
+    }
+
     /// Returns the volume of a mount, and whether the volume itself is read-only.
     fn volume(&mut self, mount_path: &str, mount: &Value) -> Option<(Source, bool)> {
         let name = self.name(mount_path, mount).filter(|_| self.bytes_left.is_some())?;

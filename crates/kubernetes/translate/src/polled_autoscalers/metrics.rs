@@ -172,7 +172,7 @@ impl Target<'_> {
 
     /// Compares a value of the whole workload with its target.
     fn by_total(&self, source: &Value, total: u64) -> Result<(u32, Value), MetricError> {
-        let scaled = |goal: u64, count: u64| match is_within_tolerance(self.behavior, total, goal) {
+        let scaled = |goal: u64, count: u64| match self.desired > 0 && is_within_tolerance(self.behavior, total, goal) {
             true => self.desired,
             false => u32::try_from(count).unwrap_or(u32::MAX),
         };
@@ -183,10 +183,12 @@ impl Target<'_> {
         }
         let goal = milli(source.at("target.value")).filter(|goal| *goal > 0);
         let goal = goal.ok_or(MetricError::NoTargetValue)?;
-        if self.replicas.is_empty() {
-            return Err(MetricError::NoPods);
-        }
-        let ready = self.replicas.iter().filter(|replica| replica.is_ready()).count() as u64;
+        let ready = match self.desired {
+            // As in Kubernetes, a target at zero is scaled as if it had one pod.
+            0 => 1,
+            _ if self.replicas.is_empty() => return Err(MetricError::NoPods),
+            _ => self.replicas.iter().filter(|replica| replica.is_ready()).count() as u64,
+        };
         let count = scaled(goal, total.saturating_mul(ready).div_ceil(goal));
         Ok((count, json!({"value": quantity(total)})))
     }

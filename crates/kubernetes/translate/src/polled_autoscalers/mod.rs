@@ -25,6 +25,9 @@ use crate::policy::autoscaler::{KIND, behavior, bounds, is_polled, refers_to, se
 use crate::policy::{active, count};
 use crate::{Handler, Put, Write, document, uid};
 
+/// The condition of an autoscaler that has removed the last pod.
+const SCALED_TO_ZERO: &str = "ScaledToZero";
+
 /// The result of evaluating an autoscaler once.
 #[derive(Debug, Clone, Default)]
 pub struct Evaluation {
@@ -109,6 +112,12 @@ fn selected<'a>(state: &'a State, scale: &Value) -> Vec<&'a Replica> {
         .collect()
 }
 
+/// Whether the autoscaler has itself scaled its target to zero. One that a user has scaled to zero stays there.
+fn may_leave_zero(autoscaler: &Value) -> bool {
+    let mut conditions = autoscaler.items("status.conditions").iter();
+    conditions.any(|condition| condition["type"] == SCALED_TO_ZERO && condition["status"] == "True")
+}
+
 fn condition(kind: &str, holds: bool, reason: &str, message: &str) -> Value {
     json!({"type": kind, "status": if holds { "True" } else { "False" }, "reason": reason, "message": message})
 }
@@ -140,7 +149,7 @@ impl Evaluation {
             conditions: vec![condition("AbleToScale", true, "SucceededGetScale", "the target exists")],
             ..Self::default()
         };
-        if current == 0 {
+        if current == 0 && !may_leave_zero(autoscaler) {
             let disabled = condition(
                 "ScalingActive",
                 false,
@@ -243,6 +252,11 @@ impl Evaluation {
         let now = Value::from(format_time(write.env.now().millis()));
         let old = autoscaler.at("status").clone();
         let mut conditions = self.conditions.clone();
+        // It also outlasts a failure to read or to scale the target.
+        if self.desired == 0 && (self.current > 0 || may_leave_zero(&autoscaler)) {
+            let message = "the metrics call for no pod";
+            conditions.push(condition(SCALED_TO_ZERO, true, SCALED_TO_ZERO, message));
+        }
         for new in &mut conditions {
             let mut known = old.items("conditions").iter();
             let known = known.find(|known| known["type"] == new["type"] && known["status"] == new["status"]);

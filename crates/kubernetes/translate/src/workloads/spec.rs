@@ -224,7 +224,8 @@ impl Workload<'_> {
         }
         let policy = settings.text("restartPolicy");
         spec.job.replica_deadline = pod::active_deadline(settings);
-        if matches!(policy, "Never" | "OnFailure") {
+        let may_end = |container: &gantry_model::spec::Container| container.restarts_on.is_some();
+        if matches!(policy, "Never" | "OnFailure") || spec.template.containers.iter().all(may_end) {
             spec.mode = Mode::ReplicatedJob {
                 completions: 1,
                 parallelism: 1,

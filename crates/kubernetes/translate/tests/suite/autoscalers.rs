@@ -165,6 +165,36 @@ fn each_type_of_metric_yields_a_count_and_a_missing_one_prevents_only_a_scale_in
     }
 }
 
+/// Follows the published controller of Kubernetes; it was not observed.
+#[test]
+fn an_autoscaler_leaves_zero_only_if_it_has_scaled_to_zero_itself() {
+    for target in ["{type: AverageValue, averageValue: 10}", "{type: Value, value: 10}"] {
+        let mut cluster = autoscaled();
+        let metric = format!("{{type: External, external: {{metric: {{name: queue}}, target: {target}}}}}");
+        let (_, mut scale) = polled(&mut cluster, &metric);
+        cluster.apply(AUTOSCALER, "spec: {minReplicas: 0}");
+        let env = gantry_env::Seeded::new(2, cluster.now());
+        let mut step = |current: u32, queue: Result<&str, &str>| {
+            let autoscaler = polled_autoscalers::all(cluster.state()).remove(0);
+            scale.set("spec.replicas", current);
+            scale.set("status.replicas", current);
+            let responses = [queue.map(|value| json!({"items": [{"value": value}]}))];
+            let mut history = ScaleHistory::default();
+            let objects = (&autoscaler, &scale);
+            let evaluation = Evaluation::of(cluster.state(), objects, &responses, &mut history, DurationMs::ZERO);
+            let transaction = evaluation.record(cluster.state(), &env, &autoscaler);
+            cluster.submit(&transaction);
+            evaluation.desired
+        };
+        assert_eq!(step(0, Ok("50")), 0, "a user has scaled it to zero");
+        assert_eq!(step(3, Ok("0")), 0);
+        assert_eq!(step(0, Ok("0")), 0);
+        assert_eq!(step(0, Err("no server")), 0);
+        assert_eq!(step(0, Ok("10")), 1, "{target}");
+        assert_eq!(step(0, Ok("50")), 0, "a user has scaled it to zero again");
+    }
+}
+
 #[test]
 fn the_metric_of_an_object_is_requested_by_its_resource_and_never_outside_the_namespace() {
     let metric = "{type: Object, object: {describedObject: {apiVersion: networking.k8s.io/v1, kind: Ingress, name: site}, \

@@ -49,3 +49,4 @@ mod slices;
 mod stateful_sets;
 mod static_volumes;
 mod updates;
+mod versions;

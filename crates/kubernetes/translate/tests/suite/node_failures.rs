@@ -336,6 +336,8 @@ fn a_pod_is_deleted_if_the_node_that_it_names_does_not_appear() {
     }
     cluster.wait(30);
     assert_eq!(cluster.names("Pod").len(), 4);
+    let conditions = cluster.get("Pod/on-missing")["status"]["conditions"].to_string();
+    assert!(conditions.contains("no node is named missing"), "{conditions}");
     cluster.join(2);
     cluster.wait(15);
     assert_eq!(cluster.names("Pod"), ["on-n1", "on-n2", "on-submitted"]);

@@ -55,6 +55,7 @@ impl ContainerMachine {
             Stage::Idle | Stage::Preparing { .. } | Stage::Backoff { .. } | Stage::Ended(_) => return,
         };
         let ran = self.record_exit(exit);
+        let policy = &*policy.after_exit(exit.code);
         if self.is_restart_requested() {
             return self.reset();
         }
@@ -108,7 +109,7 @@ impl ContainerMachine {
         if !self.is_wanted() {
             return self.end(Ending::Stopped, reason);
         }
-        if !failed && matches!(policy.role, Role::Init | Role::Job) {
+        if !failed && policy.completes_on_success() {
             return self.end(Ending::Completed, reason);
         }
         match self.backoff.decide(&policy.restart, failed, ran, now) {

@@ -5,4 +5,5 @@ mod fixture;
 mod members;
 mod properties;
 mod replicas;
+mod restart_rules;
 mod table;

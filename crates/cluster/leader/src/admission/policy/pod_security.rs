@@ -224,6 +224,7 @@ impl<'a> Checker<'a> {
                 start_after: _,
                 starts_before_ready: _,
                 restart_condition: _,
+                restarts_on: _,
                 // The node creates the file for the container.
                 termination_message: _,
             } = container;

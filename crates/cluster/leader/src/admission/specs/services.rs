@@ -222,6 +222,8 @@ fn fit_cluster_version(state: &State, object: &str, spec: &mut ServiceSpec) -> R
         (has_trial, "the settings of a trial"),
         (spec.takes_turns(), "roles, handovers and disruption groups"),
         (spec.metric_target().is_some(), "targets for a metric"),
+        (spec.template.has_restart_rules(), "the restart rules of containers"),
+        (spec.template.reads_env_files(), "variables from files"),
     ];
     if let Some((_, settings)) = newer.into_iter().find(|(is_used, _)| *is_used) {
         let reason = format!("{settings} require cluster version {}", ClusterVersion::TRIALS);

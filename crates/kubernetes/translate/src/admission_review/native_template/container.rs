@@ -29,6 +29,7 @@ pub(super) fn add(pod: &mut Value, shown: &mut Value, native: &Container) {
         start_after,
         starts_before_ready,
         restart_condition,
+        restarts_on,
         joins,
         // In the view.
         sidecar: _,
@@ -39,7 +40,7 @@ pub(super) fn add(pod: &mut Value, shown: &mut Value, native: &Container) {
     let others = add_resources(shown, resources);
     annotations::add(pod, &["containers", name.as_str(), "resources"], &others);
     let others = settings! {
-        hooks runs_once pulls_at_start keeps_unhealthy start_after starts_before_ready restart_condition joins
+        hooks runs_once pulls_at_start keeps_unhealthy start_after starts_before_ready restart_condition restarts_on joins
     };
     annotations::add(pod, &path, &others);
     actions::add_probes(shown, probes);
@@ -195,6 +196,9 @@ fn show_variable(EnvVar { name, value }: &EnvVar) -> Option<Value> {
             reference.set("key", key.as_str());
             json!({format!("{kind}KeyRef"): reference})
         }
+        ValueSource::File(file) => json!({"fileKeyRef": {
+            "volumeName": file.volume, "path": file.path, "key": file.key, "optional": file.is_optional,
+        }}),
         // It describes the pod to its own container.
         ValueSource::Field(_) => return Some(json!({"name": name})),
     };

@@ -1,6 +1,7 @@
 //! Starts a container from its record: prepares the image, volumes, network and files concurrently, then calls the
 //! runtime.
 
+use std::borrow::Cow;
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
@@ -17,6 +18,7 @@ use super::networks::{self, Attachment};
 use super::record::{Addresses, Record};
 use crate::container::attach::{AttachRequest, launch_attached};
 use crate::container::files;
+use crate::container::image_mounts::mount_images;
 use crate::drivers::dns::DNS_PORT;
 use crate::drivers::{
     LaunchFailure, LaunchNetwork, LaunchSpec, ReadyImage, ReadyMount, StartedContainer, VolumeOwner, volumes,
@@ -173,12 +175,15 @@ async fn content(
         external: Vec::new(),
     };
     let mounts = context.docker.redirect(container.mounts.clone());
-    let mounts = context
-        .shared
-        .drivers
-        .volumes
-        .ensure(&owner, &mounts, &image.config)
-        .await?;
+    let of_images = mount_images(&context.shared.drivers, "", container).await?;
+    let mut config = Cow::Borrowed(&image.config);
+    for mount in &of_images {
+        let is_covered = |path: &str| Path::new(path) == Path::new(&mount.target);
+        config.to_mut().volumes.retain(|path| !is_covered(path));
+    }
+    let mut mounts = context.shared.drivers.volumes.ensure(&owner, &mounts, &config).await?;
+    drop(config);
+    mounts.extend(of_images);
     report_volumes(context, record);
     Ok((image, mounts))
 }

@@ -300,6 +300,12 @@ impl Engine {
                 mounts.retain(|other| other.target != mount.target);
                 mounts.push(mount);
             }
+            let other = self.find(&from.container)?.1.record();
+            for mount in other.spec.container.image_mounts.iter() {
+                if !spec.container.mounts_at(&mount.target) {
+                    spec.container.image_mounts.push(mount.clone());
+                }
+            }
         }
         Ok(())
     }
@@ -354,12 +360,13 @@ impl Engine {
         entries.iter().map(|entry| entry.record()).collect()
     }
 
-    /// Returns the images that containers were created from.
+    /// Returns the images that containers were created from, or mount.
     pub(crate) fn images(&self) -> Vec<Digest> {
         let records = self.records();
         records
             .iter()
-            .filter_map(|record| record.image_digest.parse().ok())
+            .flat_map(|record| record.image_digests())
+            .filter_map(|digest| digest.parse().ok())
             .collect()
     }
 

@@ -43,6 +43,12 @@ pub(crate) struct Record {
 }
 
 impl Record {
+    /// Iterates over the manifest digests of the container's image and of the images that it mounts.
+    pub(crate) fn image_digests(&self) -> impl Iterator<Item = &String> {
+        let mounts = self.spec.container.image_mounts.iter();
+        std::iter::once(&self.image_digest).chain(mounts.filter_map(|mount| mount.image_digest.as_ref()))
+    }
+
     /// Returns the API view of the container.
     pub(crate) fn to_container(&self, node: &str) -> Container {
         Container {

@@ -16,6 +16,7 @@ impl StandaloneContainers for EngineContext {
             .ok_or_else(|| super::not_found(container, &self.node))?;
         let record = entry.record().as_ref().clone();
         let declared = record.spec.container.mounts.clone();
+        let of_images = record.spec.container.image_mounts.clone();
         // The container may never have started, and its image may declare volumes.
         let launch = launch::rootfs_spec(self, record).await?;
         let mut mounts = Vec::new();
@@ -23,6 +24,7 @@ impl StandaloneContainers for EngineContext {
             let own = declared.iter().find(|mount| mount.target == target);
             let kind = match own.map(|mount| &mount.kind) {
                 Some(MountKind::Tmpfs { .. }) => continue,
+                None if of_images.iter().any(|mount| mount.target == target) => continue,
                 _ if except.iter().any(|mount| mount.target == target) => continue,
                 Some(MountKind::Volume {
                     name: None,

@@ -89,8 +89,9 @@ async fn serve(
     // Ends a one-off command when this call ends.
     let mut abandon = None;
     let attached = if start.run.is_some() {
-        let spec = ensure_image::pin_image_id(service, containers::spec(start.run.clone())?);
+        let mut spec = ensure_image::pin_image_id(service, containers::spec(start.run.clone())?);
         let image = ensure_image::image(service, &spec, &start.registry_auth, Some(sender)).await?;
+        ensure_image::pin_mounted_images(service, &mut spec, &start.registry_auth).await?;
         let (id, entry) = service.engine.create(spec, image).await?;
         start_standalone(service, start, id, entry, sender).await?
     } else {

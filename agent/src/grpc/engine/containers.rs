@@ -43,6 +43,7 @@ pub(super) async fn create(service: &NodeService, request: CreateContainerReques
     }
     let is_local = ensure_image::is_local(service, &spec);
     let image = ensure_image::image(service, &spec, &request.registry_auth, None).await?;
+    ensure_image::pin_mounted_images(service, &mut spec, &request.registry_auth).await?;
     let mut container = if request.start {
         service.engine.run(spec, image).await?
     } else {

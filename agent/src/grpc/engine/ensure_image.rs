@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use gantry_image_store::Selector;
 use gantry_model::container::{PullPolicy, RunSpec};
-use gantry_model::{ApiError, ImageReference};
+use gantry_model::{ApiError, ErrorCode, ImageReference};
 use gantry_proto::api::{AttachOutput, PullImageRequest, RegistryAuth, TransferProgress, attach_output};
 use gantry_rpc::status::to_error;
 use tokio::sync::mpsc;
@@ -78,6 +78,31 @@ pub(super) async fn image(
         admission.admit(reference, ready.digest).await?;
     }
     Ok(ready)
+}
+
+/// Gets the images that a container mounts like its own image, and pins them to their digests.
+pub(super) async fn pin_mounted_images(
+    service: &NodeService,
+    spec: &mut RunSpec,
+    auth: &BTreeMap<String, RegistryAuth>,
+) -> Result<(), ApiError> {
+    for index in 0..spec.container.image_mounts.len() {
+        let mount = &spec.container.image_mounts[index];
+        let mut holder = spec.clone();
+        holder.container.image.clone_from(&mount.image);
+        holder.container.image_digest.clone_from(&mount.image_digest);
+        holder.platform = None;
+        let holder = pin_image_id(service, holder);
+        let ready = image(service, &holder, auth, None).await.map_err(|mut error| {
+            // A client of Docker would respond by pulling the container's own image.
+            if error.code == ErrorCode::NotFound {
+                error.code = ErrorCode::Invalid;
+            }
+            error
+        })?;
+        spec.container.image_mounts[index].image_digest = Some(ready.digest.to_string());
+    }
+    Ok(())
 }
 
 /// Adds to the hint of a failed pull that the cluster has the tag. That image is not used instead, because it may be an outdated copy of

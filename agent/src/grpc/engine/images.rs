@@ -207,8 +207,8 @@ pub(super) async fn remove(service: &NodeService, request: RemoveImageRequest) -
         copies.retain(|info| info.config_digest == id);
         let is_among = |digests: &BTreeSet<Digest>| copies.iter().any(|info| digests.contains(&info.digest));
         let containers = records.iter();
-        let containers =
-            containers.filter(|record| copies.iter().any(|info| info.digest.to_string() == record.image_digest));
+        let is_copy = |digest: &String| copies.iter().any(|info| info.digest.to_string() == *digest);
+        let containers = containers.filter(|record| record.image_digests().any(is_copy));
         let user = match containers.min_by_key(|record| record.lifecycle.is_stopped()) {
             Some(record) if !record.lifecycle.is_stopped() => Some(ImageUser::Running(record.object())),
             _ if is_among(&with_children(store, &pinned)) => Some(ImageUser::Cluster),

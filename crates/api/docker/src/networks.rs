@@ -49,6 +49,8 @@ struct CreateBody {
     ingress: bool,
     config_only: bool,
     config_from: BTreeMap<String, String>,
+    #[serde(rename = "EnableIPv4")]
+    enable_ipv4: Option<bool>,
     #[serde(rename = "EnableIPv6")]
     enable_ipv6: bool,
     #[serde(rename = "IPAM")]
@@ -172,6 +174,7 @@ fn render(network: &EngineNetwork) -> Result<Value> {
         "Created": time::rfc3339(Timestamp(network.created_at_ms)),
         "Scope": scope(network),
         "Driver": driver(network),
+        "EnableIPv4": true,
         "EnableIPv6": false,
         "IPAM": ipam,
         "Internal": network.internal,
@@ -263,6 +266,9 @@ impl CreateBody {
                     format!("plugin \"{driver}\" not found: use the driver '{known}'"),
                 ));
             }
+        }
+        if self.enable_ipv4 == Some(false) {
+            return refuse("every network has IPv4 addresses; omit --ipv4=false");
         }
         if self.config_only || self.config_from.values().any(|network| !network.is_empty()) {
             return refuse("networks cannot share a configuration; repeat the settings");

@@ -19,8 +19,8 @@ const DOCUMENT_BYTES_MAX: usize = 4 << 20;
 /// The same for a namespace's socket, and its largest head. Any container may call it, and the agent's memory pays.
 pub(crate) const UNTRUSTED_BYTES_MAX: usize = 32 << 10;
 
-/// The minor version of the newest API, `1.45`. Later ones drop fields that clients still read.
-pub(crate) const VERSION_MAX: u32 = 45;
+/// The minor version of the newest API, `1.48`: the first with mounts of images. Later ones drop fields that clients still read.
+pub(crate) const VERSION_MAX: u32 = 48;
 
 /// The minor version of the oldest API, as in Docker 26.
 pub(crate) const VERSION_MIN: u32 = 24;
@@ -54,6 +54,16 @@ impl Request {
     /// Returns a client of the node's engine.
     pub(crate) fn engine(&self) -> EngineClient<Channel> {
         self.backend.engine()
+    }
+
+    /// Fails if the request selects one platform of an image, which would otherwise be ignored.
+    pub(crate) fn refuse_platform(&self) -> Result<()> {
+        match self.query.get("platform") {
+            None | Some("") => Ok(()),
+            Some(_) => Err(Error::invalid(
+                "this command cannot select one platform of an image; omit --platform",
+            )),
+        }
     }
 
     /// Returns a header that is present, printable and not empty.

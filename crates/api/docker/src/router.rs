@@ -162,7 +162,7 @@ mod tests {
         assert_eq!(split_version("/v1.24/info"), Ok((24, "/info")));
         assert_eq!(split_version("/volumes/v1.24"), Ok((VERSION_MAX, "/volumes/v1.24")));
         assert_eq!(split_version("/version"), Ok((VERSION_MAX, "/version")));
-        for path in ["/v1.46/info", "/v2.0/info", "/v1.23/info", "/v1.9/info"] {
+        for path in ["/v1.49/info", "/v2.0/info", "/v1.23/info", "/v1.9/info"] {
             assert_eq!(split_version(path).unwrap_err().status, 400, "{path}");
         }
     }

@@ -21,7 +21,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = endpoints! {
 };
 
 /// The release of Docker that has this version of the API. Some clients check for a minimum.
-const DOCKER_RELEASE: &str = "26.1.5";
+const DOCKER_RELEASE: &str = "28.0.4";
 
 async fn ping(request: Request) -> Result<Response> {
     let swarm = match request.backend.scope {
@@ -190,8 +190,8 @@ mod tests {
         };
         let api = FakeApi::default().on("DescribeEngine", move |_: Empty| Ok(vec![engine.clone()]));
         let version: SystemVersion = serde_json::from_value(api.send("GET /version", "").await.1).unwrap();
-        assert_eq!(version.api_version.as_deref(), Some("1.45"));
-        assert_eq!(version.version.as_deref(), Some("26.1.5+gantry.0.1.0"));
+        assert_eq!(version.api_version.as_deref(), Some("1.48"));
+        assert_eq!(version.version.as_deref(), Some("28.0.4+gantry.0.1.0"));
         let info: SystemInfo = serde_json::from_value(api.send("GET /v1.24/info", "").await.1).unwrap();
         assert_eq!(
             (info.containers, info.architecture.as_deref()),
@@ -202,6 +202,6 @@ mod tests {
     #[tokio::test]
     async fn the_version_of_a_namespace_needs_no_call() {
         let backend = FakeApi::default().backend(Scope::Namespace("shop".parse().unwrap()));
-        assert_eq!(send(backend, "GET /version", "").await.1["ApiVersion"], "1.45");
+        assert_eq!(send(backend, "GET /version", "").await.1["ApiVersion"], "1.48");
     }
 }

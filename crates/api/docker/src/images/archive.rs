@@ -163,6 +163,7 @@ pub(super) async fn import(mut request: Request) -> Result<Response> {
 }
 
 pub(super) async fn load(mut request: Request) -> Result<Response> {
+    request.refuse_platform()?;
     let start = ImportImageStart {
         format: Format::Archive.into(),
         ..ImportImageStart::default()
@@ -193,6 +194,7 @@ pub(super) async fn load(mut request: Request) -> Result<Response> {
 }
 
 pub(super) async fn save(request: Request) -> Result<Response> {
+    request.refuse_platform()?;
     let known = all(&request).await?;
     let tags = known.iter().flat_map(|image| &image.references);
     let tags: Vec<ImageReference> = tags.filter_map(|name| name.parse().ok()).collect();

@@ -127,6 +127,7 @@ async fn inspect(request: Request) -> Result<Response> {
 }
 
 async fn history(request: Request) -> Result<Response> {
+    request.refuse_platform()?;
     let image = request.name.clone();
     let steps = request.engine().image_history(ImageRequest { image }).await;
     let steps = steps.map_err(missing(&request.name))?.into_inner().items;

@@ -132,6 +132,7 @@ pub(super) async fn pull(request: Request) -> Result<Response> {
 }
 
 pub(super) async fn push(request: Request) -> Result<Response> {
+    request.refuse_platform()?;
     let (reference, all_tags) = target(&request, &request.name)?;
     let push = PushImageRequest {
         reference: reference.to_string(),

@@ -300,7 +300,17 @@ fn mounts(found: &Container, received: &Value) -> Vec<Value> {
         .iter()
         .chain(&of_image)
         .filter(|mount| host["Tmpfs"].get(&mount.target).is_none());
-    listed.map(|mount| mount_point(found, mount, &host["Binds"])).collect()
+    let points = listed.map(|mount| mount_point(found, mount, &host["Binds"]));
+    let images = found.spec.container.image_mounts.iter().map(image_mount_point);
+    points.chain(images).collect()
+}
+
+/// The source is empty, because the image is mounted only in the container.
+fn image_mount_point(mount: &gantry_model::spec::ImageMount) -> Value {
+    json!({
+        "Type": "image", "Name": mount.image, "Source": "", "Destination": mount.target.trim_end_matches('/'),
+        "Mode": "", "RW": false, "Propagation": "",
+    })
 }
 
 fn mount_point(found: &Container, mount: &Mount, binds: &Value) -> Value {

@@ -22,10 +22,6 @@ impl RunSpec {
                 let reason = "only the writable layers of a service's replicas can be limited";
                 root.key("container").key("writable_layer_limit").reject(reason);
             }
-            if !self.container.image_mounts.is_empty() {
-                let reason = "only the replicas of a service can mount images";
-                root.key("container").key("image_mounts").reject(reason);
-            }
             reject_replica_settings(root.key("container"), &self.container);
             check_resources(root.key("resources"), &self.resources);
             if self

@@ -1,9 +1,9 @@
-//! Bind mounts, volumes and tmpfs.
+//! Bind mounts, volumes, tmpfs and mounts of images.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::container::RunSpec;
-use gantry_model::spec::{Mount, MountKind, Propagation, TMPFS_HINT};
+use gantry_model::spec::{ImageMount, Mount, MountKind, Propagation, TMPFS_HINT};
 use gantry_proto::api::CreateVolumeRequest;
 
 use crate::containers::fields::Fields;
@@ -23,13 +23,17 @@ pub(super) fn apply(
     let mut mounts = host.parse_each("Binds", volume)?;
     let mut volumes = Vec::new();
     for mut fields in host.objects("Mounts")? {
-        mounts.push(mount(&mut fields, &mut volumes)?);
+        match fields.take::<String>("Type")?.as_str() {
+            "image" => spec.container.image_mounts.push(image(&mut fields)?),
+            kind => mounts.push(mount(kind, &mut fields, &mut volumes)?),
+        }
     }
     for (target, options) in host.take::<BTreeMap<String, String>>("Tmpfs")? {
         mounts.push(tmpfs(&format!("{target}:{options}"))?);
     }
     let normalize = |target: &str| target.trim_end_matches('/').to_string();
     let mut targets: BTreeSet<String> = mounts.iter().map(|mount| normalize(&mount.target)).collect();
+    targets.extend(spec.container.image_mounts.iter().map(|mount| normalize(&mount.target)));
     let mut anonymous = config.object("Volumes")?;
     for target in anonymous.names() {
         anonymous.skip(&[&target]);
@@ -45,10 +49,24 @@ pub(super) fn apply(
     Ok(volumes)
 }
 
-fn mount(fields: &mut Fields<'_>, volumes: &mut Vec<CreateVolumeRequest>) -> Result<Mount> {
+fn image(fields: &mut Fields<'_>) -> Result<ImageMount> {
+    let Some(image) = fields.optional("Source")? else {
+        return Err(fields.invalid("Source", "is required for a mount of an image"));
+    };
+    // As in Docker, it is always read-only.
+    fields.skip(&["ReadOnly", "Consistency"]);
+    Ok(ImageMount {
+        image,
+        image_digest: None,
+        target: fields.take("Target")?,
+        subpath: fields.object("ImageOptions")?.optional("Subpath")?,
+    })
+}
+
+fn mount(kind: &str, fields: &mut Fields<'_>, volumes: &mut Vec<CreateVolumeRequest>) -> Result<Mount> {
     let source: Option<String> = fields.optional("Source")?;
     let mut read_only: bool = fields.take("ReadOnly")?;
-    let kind = match (fields.take::<String>("Type")?.as_str(), source) {
+    let kind = match (kind, source) {
         ("bind", Some(source)) => bind(source, &mut fields.object("BindOptions")?)?,
         ("bind", None) => return Err(fields.invalid("Source", "is required for a bind mount")),
         ("volume", Some(name)) if !is_volume_name(&name) => {
@@ -61,7 +79,9 @@ fn mount(fields: &mut Fields<'_>, volumes: &mut Vec<CreateVolumeRequest>) -> Res
             kind
         }
         ("tmpfs", Some(_)) => return Err(fields.invalid("Source", "a tmpfs mount cannot have a source")),
-        (other, _) => return Err(fields.invalid("Type", &format!("expected bind, volume or tmpfs, not '{other}'"))),
+        (other, _) => {
+            return Err(fields.invalid("Type", &format!("expected bind, volume, tmpfs or image, not '{other}'")));
+        }
     };
     // Only Docker Desktop has a use for it.
     fields.skip(&["Consistency"]);

@@ -74,10 +74,17 @@ fn resume_is_refused_with_the_hint() {
 }
 
 #[test]
-fn abort_warns_that_the_previous_revision_runs_again() {
+fn the_previous_revision_runs_again_only_if_its_number_is_given() {
     let cluster = paused_migration();
     let migrate = cluster.service("migrate");
-    let decision = admission::rollout_action(&cluster.state, &cluster.env, &migrate, RolloutAction::Abort);
+    for refused in [
+        admission::rollout_action(&cluster.state, &cluster.env, &migrate, RolloutAction::Abort),
+        admission::rollback(&cluster.state, &cluster.env, &migrate, 0),
+    ] {
+        let hint = refused.expect_err("it would run revision 1").hint;
+        assert!(hint.contains("`gantry service rollback shop/migrate --to 1`"), "{hint}");
+    }
+    let decision = admission::rollback(&cluster.state, &cluster.env, &migrate, 1);
     assert_eq!(
         decision.expect("it is paused").warnings(),
         ["revision 1 of migrate will run again, even if it has completed before"]

@@ -194,7 +194,7 @@ fn set_image(spec: &mut ServiceSpec, image: &str) {
 /// Admits a rollback to revision `to`, where 0 means the previous revision.
 ///
 /// # Errors
-/// Fails if the revision does not exist, is the current one, or conflicts with node-local volumes.
+/// Fails if the revision does not exist, is the current one, or conflicts with node-local volumes. A migration needs the number.
 pub fn rollback(state: &State, env: &dyn Env, service: &Service, to: u32) -> Result<Decision, ApiError> {
     workload::reject_new_pods(service)?;
     let kept: Vec<u32> = state.revisions_of(service.id).map(|revision| revision.number).collect();
@@ -218,6 +218,9 @@ pub fn rollback(state: &State, env: &dyn Env, service: &Service, to: u32) -> Res
         let reason = format!("is already at revision {}", record.number);
         return Err(ApiError::about(ErrorCode::Invalid, service.reference(), reason));
     }
+    if to == 0 {
+        reject_migration(state, service, record.number)?;
+    }
     let mut builder = TransactionBuilder::new(state, env);
     builder.require_unchanged(Key::Service(service.id));
     let rolled = gantry_reconcile::rollback_to(state, service, record, env.now())?;
@@ -233,6 +236,22 @@ pub fn rollback(state: &State, env: &dyn Env, service: &Service, to: u32) -> Res
         decision.warn(&service.name, warning);
     }
     Ok(decision)
+}
+
+/// Refuses to return a migration to a revision that the user has not named. That revision would run again, on data that a later one may
+/// have changed.
+pub(super) fn reject_migration(state: &State, service: &Service, revision: u32) -> Result<(), ApiError> {
+    if !gantry_reconcile::is_migration(state, service) {
+        return Ok(());
+    }
+    let Service { namespace, name, .. } = service;
+    let reason = format!("is a migration, so a rollback would run its revision {revision} again");
+    Err(
+        ApiError::about(ErrorCode::Conflict, service.reference(), reason).hint(format!(
+            "fix the cause and apply again, or run `gantry compose -p {namespace} rollback`, which runs no migration; \
+         to run that revision, use `gantry service rollback {namespace}/{name} --to {revision}`"
+        )),
+    )
 }
 
 /// Returns the latest rollout's source revision, or else the newest revision below the current one.

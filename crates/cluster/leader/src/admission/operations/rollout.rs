@@ -9,7 +9,8 @@ use gantry_model::{ApiError, ErrorCode};
 use gantry_reconcile::is_migration;
 use gantry_state::{Key, Op, State};
 
-use crate::admission::{Decision, TransactionBuilder, rollback};
+use super::operate::{reject_migration, rollback};
+use crate::admission::{Decision, TransactionBuilder};
 
 /// An action on a rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,6 +70,7 @@ fn abort(state: &State, env: &dyn Env, service: &Service, rollout: &Rollout) -> 
                 .hint("specify a revision: `gantry service rollback --to REVISION`"),
         );
     }
+    reject_migration(state, service, rollout.from)?;
     rollback(state, env, service, rollout.from)
 }
 

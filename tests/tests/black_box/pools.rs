@@ -8,6 +8,9 @@ use serde_json::Value;
 /// Addresses of h1, the gateway of the nodes. The first two are in networks that h2 has routes to; the others are behind its default route.
 const OUTSIDE: [&str; 4] = ["10.130.0.5", "10.96.0.5", "10.100.0.5", "10.140.9.5"];
 
+/// A backup from before the second pool was added.
+const BACKUP: &str = "/srv/one-pool";
+
 /// `/cgi-bin/peers` responds with the replica's hostname and the client's address.
 const MANIFEST: &str = r#"
 name: shop
@@ -67,6 +70,7 @@ fn start() -> Cluster {
     let add = |pool| cluster.gantry(&["cluster", "update", "--add-replica-pool", pool]);
     let refused = add("10.77.0.0/16").fails_with(1);
     assert!(refused.contains("overlaps 10.77.0.1/32 (a server)"), "{refused}");
+    let _ = cluster.gantry(&["cluster", "backup", BACKUP]).ok();
     assert!(add("10.140.0.0/16").ok().contains("10.130.0.0/23, 10.140.0.0/16"));
     cluster.start_agent("h3");
     cluster.until_nodes_ready(2);
@@ -131,4 +135,33 @@ fn pools_hide_no_routed_network_and_can_be_added() {
 
     let finding = "its route to 10.130.0.0/24 overlaps the pool 10.130.0.0/23";
     until_output("doctor reports the overlap", finding, || cluster.gantry(&["doctor"]));
+
+    restore_and_add_the_pool_again(&cluster);
+    let web = cluster.until_ready("web", 2);
+    let target = format!("{}/cgi-bin/peers", text(&web[1], "address"));
+    until_output("replicas connect after the restore", text(&web[0], "address"), || {
+        fetch(&web[0], &target)
+    });
+}
+
+/// Restores a backup that has neither the second pool, nor h3, nor the project, and brings them back.
+fn restore_and_add_the_pool_again(cluster: &Cluster) {
+    let run = |line: &str| cluster.gantry(&Vec::from_iter(line.split(' ')));
+    cluster.process("server", "h1").kill();
+    let _ = cluster.lab.exec("h1", &["rm", "-r", "/var/lib/gantry/server"]).ok();
+    let _ = run(&format!("cluster restore {BACKUP} --advertise 10.77.0.1:7600")).ok();
+    cluster.start_server("h1");
+    cluster.until_servers(1);
+    let _ = run("cluster update --add-replica-pool 10.140.0.0/16").ok();
+    cluster.process("agent", "h3").kill();
+    cluster.renew_token("agent");
+    cluster.start_agent("h3");
+    until("h3 is back", || {
+        let log = std::fs::read_to_string(cluster.lab.dir("h3").join("agent.log")).unwrap_or_default();
+        log.contains("joined the recovered cluster").then_some(()).ok_or(log)
+    });
+    let _ = run("cluster resume").ok();
+    cluster.until_nodes_ready(2);
+    cluster.import_busybox(&["busybox:v1"]);
+    let _ = run(&format!("apply -f {}", cluster.manifest("compose.yaml", MANIFEST))).ok();
 }

@@ -222,3 +222,28 @@ fn pods_follow_affinities_and_leave_a_drained_node() {
     kubectl(&cluster, "uncordon h3");
     cluster.until_rolled_out("deployment/apart");
 }
+
+#[test]
+fn the_budget_of_a_job_holds_after_a_restore() {
+    let Some(cluster) = Kubernetes::start(1) else { return };
+    cluster.import_busybox(&["busybox:1"]);
+    apply_job(&cluster, "export", json!({}), "Never", "sleep 999");
+    kubectl(
+        &cluster,
+        "create pdb export --selector job-name=export --min-available 1",
+    );
+    until_shown(&cluster, "get pdb export -o jsonpath={.status.currentHealthy}", "1");
+    let pods = "get pods -o jsonpath={.items[*].status.containerStatuses[*].containerID}";
+    let before = kubectl(&cluster, pods);
+    let backup = cluster.back_up();
+    kubectl(&cluster, "delete pdb export");
+
+    cluster.restore(&backup);
+    cluster.until_nodes_ready(1);
+    until_shown(&cluster, "get pdb export -o jsonpath={.status.currentHealthy}", "1");
+    let drain = cluster
+        .gantry(&["node", "drain", "h2", "--timeout", "3s"])
+        .fails_with(1);
+    assert!(drain.contains("disruption budget export"), "{drain}");
+    assert_eq!(kubectl(&cluster, pods), before);
+}

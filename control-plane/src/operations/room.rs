@@ -1,4 +1,4 @@
-//! Explains what moves can do for a pending replica. Replicas of other namespaces are counted, not named.
+//! Explains what moves and preemption can do for a pending replica. Replicas of other namespaces are counted, not named.
 
 use gantry_model::explain::Filter;
 use gantry_model::object::Replica;
@@ -17,10 +17,7 @@ pub(super) enum Room {
 
 /// Describes the moves that make room for the target's first replica that lacks capacity, or why there are none.
 pub(super) fn describe(state: &State, target: Target, now: Timestamp) -> Option<Room> {
-    let pending = match target {
-        Target::Service(id) => state.replicas_of(id).find(|replica| lacks_capacity(replica))?,
-        Target::Replica(id) => state.replica(id).filter(|replica| lacks_capacity(replica))?,
-    };
+    let pending = first_without_capacity(state, target)?;
     let moving: Vec<&Replica> = state
         .replicas_in_transition()
         .filter(|replica| moves_for(state, replica, pending))
@@ -53,6 +50,24 @@ pub(super) fn describe(state: &State, target: Target, now: Timestamp) -> Option<
         // The rejections of the nodes say it all.
         Ok(_) | Err(NoRoom::NoNode) => None,
         Err(reason) => Some(Room::Unavailable(format!("moves cannot make room: {reason}"))),
+    }
+}
+
+/// Describes the budget that keeps the target's first replica without capacity from preempting others.
+pub(super) fn describe_blocked_preemption(state: &State, target: Target, now: Timestamp) -> Option<String> {
+    let pending = first_without_capacity(state, target)?;
+    let request = request_for(state, pending, now)?;
+    let (victim, refusal) = SchedulerCache::from_state(state).blocked_victim(state, &request, now)?;
+    Some(match victim.namespace == pending.namespace {
+        true => format!("cannot preempt {} yet: {refusal}", replica_name(state, victim)),
+        false => "cannot preempt a replica of another namespace yet: its disruption budget forbids that".to_string(),
+    })
+}
+
+fn first_without_capacity(state: &State, target: Target) -> Option<&Replica> {
+    match target {
+        Target::Service(id) => state.replicas_of(id).find(|replica| lacks_capacity(replica)),
+        Target::Replica(id) => state.replica(id).filter(|replica| lacks_capacity(replica)),
     }
 }
 

@@ -112,6 +112,8 @@ pub struct Disruptions {
     shared: BTreeMap<Name, Vec<SharedCount>>,
     /// The replicas that stop, of the services that have a budget.
     stopped: BTreeSet<ReplicaKey>,
+    /// Whether every stop is granted.
+    is_unlimited: bool,
 }
 
 /// Whether any budget limits the disruptions of the service, or its members take turns. A job has no budget of its own.
@@ -129,6 +131,14 @@ fn is_limited(service: &Service, replica: &Replica) -> bool {
 }
 
 impl Disruptions {
+    /// Returns a view that grants every stop. It only serves to find out what a budget prevents, so its stops must not be written.
+    pub(crate) fn unlimited() -> Self {
+        Self {
+            is_unlimited: true,
+            ..Self::default()
+        }
+    }
+
     /// Grants a voluntary stop, and charges it to the replica's budgets.
     ///
     /// # Errors
@@ -155,7 +165,7 @@ impl Disruptions {
         else {
             return Ok(());
         };
-        if self.stopped.contains(&ReplicaKey::of(replica)) {
+        if self.is_unlimited || self.stopped.contains(&ReplicaKey::of(replica)) {
             return Ok(());
         }
         self.check_budgets(state, service, replica, disruption)

@@ -15,7 +15,7 @@ use gantry_state::{Op, State};
 use crate::affinity_term::TermKind;
 use crate::allocation::Allocation;
 use crate::context::SchedulingContext;
-use crate::disruptions::{Disruption, Disruptions, Stop};
+use crate::disruptions::{Disruption, Disruptions, Stop, StopRefusal};
 use crate::filter::FilterFailure;
 use crate::node_usage::NodeUsage;
 use crate::request::Request;
@@ -120,6 +120,30 @@ impl SchedulerCache {
             victims: least.replicas,
             reason: StopReason::preempted(ObjectRef::service(&request.namespace, &request.service_name), priority),
             stops,
+        })
+    }
+
+    /// Returns a replica that an unschedulable request would preempt if it could stop, and why it cannot. Returns `None` if
+    /// preemption is possible, or would not help.
+    #[must_use]
+    pub fn blocked_victim<'a>(
+        &self,
+        state: &'a State,
+        request: &Request,
+        now: Timestamp,
+    ) -> Option<(&'a Replica, StopRefusal)> {
+        let wanted = self
+            .clone()
+            .preempt(state, &mut Disruptions::unlimited(), request, now)?;
+        let allowed = self.clone().preempt(state, &mut Disruptions::default(), request, now);
+        if allowed.is_some() {
+            return None;
+        }
+        let mut disruptions = Disruptions::default();
+        wanted.victims.iter().find_map(|id| {
+            let victim = state.replica(*id)?;
+            let refusal = disruptions.request_stop(state, victim, Disruption::Eviction).err()?;
+            Some((victim, refusal))
         })
     }
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use gantry_model::event::{Event, EventKind};
-use gantry_model::object::Replica;
+use gantry_model::object::{Replica, StopCause};
 use gantry_model::phase::Phase;
 use gantry_model::{ObjectKind, Timestamp};
 use imbl::{OrdMap, Vector};
@@ -164,9 +164,13 @@ impl Entry {
 fn message(replica: &Replica, node: Option<&Object>) -> String {
     let observed = &replica.observed;
     let is_placement = observed.message.is_empty() && observed.phase == Phase::Assigned;
+    // The node reports only how the containers have exited.
+    let is_preempted = observed.phase.is_terminal() && replica.desired_reason.is(StopCause::Preempted);
     match (replica.node.filter(|_| is_placement), node) {
         (Some(_), Some(Object::Node(node))) => format!("placed on {}", node.name),
         (Some(id), _) => format!("placed on {id}"),
+        (None, _) if is_preempted && observed.message.is_empty() => replica.desired_reason.to_string(),
+        (None, _) if is_preempted => format!("{}; {}", replica.desired_reason, observed.message),
         (None, _) => observed.message.to_string(),
     }
 }

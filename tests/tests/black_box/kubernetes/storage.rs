@@ -415,7 +415,7 @@ fn a_budget_holds_up_the_eviction_and_the_drain_of_a_pod_with_a_claim() {
     assert!(refusal.contains("disruption budget"), "{refusal}");
 
     let node = node_of(&cluster, "db-0");
-    let budget = "disruption budget of service default/db";
+    let budget = "disruption budget db of service default/db";
     let plan = cluster.gantry(&["plan", "--without", &node]).ok();
     assert!(plan.contains(budget), "{plan}");
     let drain = cluster

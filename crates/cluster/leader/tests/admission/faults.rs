@@ -118,6 +118,23 @@ fn a_reboot_a_deletion_and_an_adoption_are_no_faults() {
 }
 
 #[test]
+fn the_copy_that_a_volume_has_left_on_a_down_node_is_no_duplicate_unless_it_has_other_data() {
+    for (left, findings) in [(lineage(1, 5), 0), (lineage(2, 5), 1)] {
+        let mut cluster = with_volume(NOW);
+        report(&mut cluster, current("first", lineage(1, 5).advance(MoveId(8), &[])));
+        let former = Node {
+            id: NodeId(2),
+            name: "former".parse().expect("a name"),
+            status: NodeStatus::Down,
+            facts: current("first", left),
+            ..cluster.state.node(NodeId(1)).expect("the node exists").clone()
+        };
+        cluster.commit(&Transaction::new(NOW, vec![Op::put(former)]));
+        assert_eq!(retention::findings(&cluster.state).len(), findings);
+    }
+}
+
+#[test]
 fn a_rolled_back_volume_does_not_make_a_later_standby_copy_expendable() {
     for (checkpoint, expendable) in [(5, 0), (6, 1)] {
         let mut cluster = with_volume(NOW);

@@ -59,7 +59,8 @@ pub fn users_blocker(state: &State, node: NodeId, keys: &BTreeSet<String>) -> Op
         Some(
             match disruptions.request_stop(state, replica, Disruption::Eviction).err()? {
                 StopRefusal::Budget(budget) => format!(
-                    "waiting for the disruption budget of {}, which {}",
+                    "waiting for the disruption budget {}of {}, which {}",
+                    budget.name.map(|name| name + " ").unwrap_or_default(),
                     service.object(),
                     budget.status
                 ),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use gantry_model::object::{Node, NodeStatus, Slot};
-use gantry_model::phase::{Desired, Phase};
+use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::spec::{Amount, Mode, Preference, ServiceAffinity, ServiceAffinityRule, ServiceSpec, SharedBudget};
 use gantry_model::{ByteSize, MilliCpu, NodeId, ReplicaId};
 use gantry_scheduler::{Disruptions, Preemption, Request, SchedulerCache};
@@ -188,6 +188,34 @@ fn a_shared_budget_counts_the_victims_of_all_its_services() {
     };
     assert_eq!(victims(preempt(&budgeted(2), &sized(2000, 10))).len(), 2);
     assert_eq!(preempt(&budgeted(3), &sized(2000, 10)), None);
+
+    for (min_available, priority, is_blocked) in [(3, 10, true), (2, 10, false), (3, 0, false)] {
+        let state = budgeted(min_available);
+        let request = request(900, 900, &sized(2000, priority));
+        let blocked = SchedulerCache::from_state(&state).blocked_victim(&state, &request, NOW);
+        let names_budget = blocked.map(|(_, refusal)| refusal.to_string().starts_with("its disruption budget all "));
+        assert_eq!(names_budget, is_blocked.then_some(true));
+    }
+}
+
+#[test]
+fn the_event_of_a_victim_names_the_preemptor() {
+    let mut state = cluster(&[node(1)], &[(1, 10, sized(4000, 0))]);
+    let mut ops = preempt(&state, &sized(1000, 10)).expect("one victim").ops(&state);
+    ops.push(Op::Observe {
+        replica: ReplicaId(1),
+        observed: Observed {
+            phase: Phase::Stopped,
+            message: "exited with code 143".into(),
+            ..Observed::default()
+        },
+    });
+    write(&mut state, ops);
+    let event = state.events().last().expect("an event");
+    assert_eq!(
+        event.message,
+        "preempted by shop/web (priority 10); exited with code 143"
+    );
 }
 
 #[test]

@@ -179,11 +179,11 @@ fn choose_copy(record: &VolumeRecord) -> Hint {
 fn check_duplicates(state: &State, successors: &Successors<'_>, record: &VolumeRecord) -> Option<Finding> {
     // `copies::of` reads the copies of every node, so the index first rules out most records.
     let namesakes = successors.by_name.get(record.key.as_str())?;
-    if !namesakes.iter().any(|located| is_duplicate(located, record)) {
+    if !namesakes.iter().any(|located| is_duplicate(state, located, record)) {
         return None;
     }
     let mut duplicates = copies::of(state, record);
-    duplicates.retain(|located| is_duplicate(located, record));
+    duplicates.retain(|located| is_duplicate(state, located, record));
     let first = duplicates.first()?;
     // Adopting the bound copy would restart its users, and leave an unrelated duplicate.
     let remedy = format!(
@@ -201,8 +201,14 @@ fn check_duplicates(state: &State, successors: &Successors<'_>, record: &VolumeR
     })
 }
 
-fn is_duplicate(located: &Located<'_>, record: &VolumeRecord) -> bool {
-    located.copy.kind == CopyKind::Current && !located.is_bound(record)
+fn is_duplicate(state: &State, located: &Located<'_>, record: &VolumeRecord) -> bool {
+    located.copy.kind == CopyKind::Current && !located.is_bound(record) && !awaits_retirement(state, located, record)
+}
+
+/// Returns whether the volume has left this copy behind on a node that is down, and that could not retire the copy yet.
+fn awaits_retirement(state: &State, located: &Located<'_>, record: &VolumeRecord) -> bool {
+    let current = record.lineages.get(located.name);
+    !state.is_ready(located.node.id) && current.is_some_and(|current| current.includes(&located.copy.lineage))
 }
 
 /// Returns the volumes that a node misses and that no record reports, such as those of standalone containers.

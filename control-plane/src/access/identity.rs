@@ -313,8 +313,15 @@ fn invalid_certificate(state: &State, peer: &Peer) -> Status {
 
 /// Returns the status for a revoked certificate, which names its user if it has one.
 pub fn revoked(state: &State, peer: &Peer) -> Status {
-    let name = owner_of(state, &peer.id).map_or(peer.id.as_str(), |owner| owner.name.as_str());
-    Rejection::Revoked.status(&status::revoked(peer.role, name))
+    let owner = owner_of(state, &peer.id);
+    let name = owner.map_or(peer.id.as_str(), |owner| owner.name.as_str());
+    let mut error = status::revoked(peer.role, name);
+    if owner.is_some_and(|owner| state.user(owner).is_none()) {
+        error.reason = "was removed, and its identities are revoked".to_string();
+        error.hint =
+            format!("ask an admin to add you again with `gantry user add {name}`, and join with the new token");
+    }
+    Rejection::Revoked.status(&error)
 }
 
 /// The same error for every cause, so that it does not reveal which token ids exist.

@@ -142,6 +142,7 @@ fn explain_in(context: &Context, state: &State, request: &ExplainRequest) -> Res
         reasons.extend(certificate::describe(&service.certificates, context.env.now()));
         reasons.extend(follow::describe(context, service));
     }
+    reasons.extend(room::describe_blocked_preemption(state, target, context.env.now()));
     match room::describe(state, target, context.env.now()) {
         Some(room::Room::Expected(reason)) => {
             reasons.push(reason);
@@ -345,7 +346,7 @@ fn explain_drain(state: &State, node: &Node, now: Timestamp) -> ExplainReply {
     let replicas = leaving.filter_map(|remaining| state.replica(remaining.replica));
     ExplainReply {
         object: format!("node {}", node.name),
-        summary: format!("{}, {}: {summary}", node.status, node.availability),
+        summary: format!("{}, {}: {summary}", node.status, node.availability.label()),
         replicas: replicas.map(public_replica).collect(),
         hint: hint.text,
         remedies: hint.remedies.to_proto(),
@@ -405,7 +406,7 @@ fn explain_removal(state: &State, node: &Node, now: Timestamp) -> ExplainReply {
     let hint = stuck.map(Explanation::to_hint).unwrap_or_default();
     ExplainReply {
         object: format!("node {}", node.name),
-        summary: format!("{}, {}: {summary}", node.status, node.availability),
+        summary: format!("{}, {}: {summary}", node.status, node.availability.label()),
         reasons: impacts.iter().map(|impact| describe_impact(state, impact)).collect(),
         hint: hint.text,
         remedies: hint.remedies.to_proto(),

@@ -270,6 +270,8 @@ fn viewer_reads_but_cannot_write_and_other_namespaces_see_nothing() {
     assert_eq!(viewer.json("compose -p team history")[0]["number"], 1);
     assert_eq!(viewer.json("namespace ls")[0]["services"], 1);
     assert_denied(viewer.apply("team", "hostname: changed"));
+    assert_fails(viewer.run("node drain h2"), "ask a cluster admin to drain");
+    assert_fails(viewer.run("compose -p other history"), "`-p team` with Compose");
     for line in [
         "service scale team/web=2",
         "service restart team/web",
@@ -545,7 +547,7 @@ fn bearer_token_needs_no_context_and_ends_with_its_user() {
 
     let _ = admin(&cluster, "user rm ci").ok();
     assert_fails(run("ps"), "token");
-    assert_ne!(ci.run("ps").code, 0);
+    assert_fails(ci.run("ps"), "`gantry user add ci`");
     for list in ["user ls", "role bindings"] {
         assert_eq!(parse(admin(&cluster, &format!("{list} -o json"))), json!([]));
     }

@@ -7,7 +7,7 @@
 //! - She updates a service in `shop`. [`Authorizer::rules`] finds the binding, because its namespace is the request's and it names
 //!   one of her groups. A rule of `edit` grants the permission, so the request is allowed.
 //! - She lists the services of all namespaces, which is a [`Scope::Cluster`] request. Only cluster-wide bindings count, so it is
-//!   denied. The same request would succeed in `shop`, and the hint is "try `-n shop`".
+//!   denied. The same request would succeed in `shop`, and the hint suggests `-n shop`.
 //! - She lists the nodes, which is a [`Scope::Shared`] request. A binding in any namespace counts, so it is allowed.
 //!
 //! Rules only add permissions: none denies, and their order is irrelevant. A binding to a missing role grants nothing. Three kinds of
@@ -115,7 +115,12 @@ impl<'a> Authorizer<'a> {
             return Ok(());
         }
         let allowed_in = self.first_namespace_allowing(principal, attributes);
-        Err(denied(principal, attributes).hint(hint(attributes, allowed_in)))
+        let mut error = denied(principal, attributes).hint(hint(attributes, allowed_in));
+        // The name of this permission does not show which commands need it.
+        if attributes.resource == resource::NODES_PROXY {
+            error.reason = "permission denied: cannot access the containers, images and disks of nodes".to_string();
+        }
+        Err(error)
     }
 
     /// Returns a namespace in which a denied request would succeed. The usual cause of a denial is a forgotten `-n`.
@@ -274,10 +279,10 @@ fn hint(attributes: &Attributes, allowed_in: Option<&Name>) -> String {
     let requested = attributes.resource.as_str();
     let parent = requested.split_once('/').map_or(requested, |(parent, _)| parent);
     match (requested, allowed_in) {
-        (resource::NODES_PROXY, _) => {
-            "this command requires access to nodes; for replicas, use `gantry ps`, `logs`, `exec` or `explain`"
-                .to_string()
-        }
+        (resource::NODES_PROXY, _) => format!(
+            "for replicas, use `gantry ps`, `logs`, `exec`, `stats` or `explain`; otherwise ask a cluster admin (it takes the permission '{} {requested}')",
+            attributes.verb
+        ),
         (plural, _) if plural == Kind::Volume.plural() && attributes.verb == verb::UPDATE => {
             "ask a cluster admin to restore, move or adopt the volume".to_string()
         }
@@ -285,7 +290,9 @@ fn hint(attributes: &Attributes, allowed_in: Option<&Name>) -> String {
         (resource::IMAGES, Some(namespace)) if attributes.verb == verb::DELETE => {
             format!("name one of your own tags in full: {NAMESPACE_IMAGE_PREFIX}{namespace}/NAME")
         }
-        (_, Some(namespace)) if NAMESPACED.contains(&parent) => format!("try `-n {namespace}`"),
+        (_, Some(namespace)) if NAMESPACED.contains(&parent) => {
+            format!("try `-n {namespace}`, or `-p {namespace}` with Compose")
+        }
         _ => "ask an admin for a role that allows it".to_string(),
     }
 }

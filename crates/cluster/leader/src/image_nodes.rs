@@ -83,7 +83,7 @@ impl ImageWork<'_> {
     /// Checks a node that the user has named. Naming the [default one](Self::default_node) is always allowed.
     ///
     /// # Errors
-    /// `ErrorCode::Denied` if the tenant may not use the node, and without host access also if it is paused, drained or tainted.
+    /// `ErrorCode::Denied` if the tenant may not use the node, and without host access also if it is cordoned, drained or tainted.
     pub fn check_named(self, state: &State, node: &Node) -> Result<(), ApiError> {
         let is_default = default_builder(state, self.tenant).is_some_and(|builder| builder.id == node.id);
         if is_default || (self.has_host_access && self.tenant == Tenant::SHARED) {
@@ -94,7 +94,7 @@ impl ImageWork<'_> {
             _ if self.has_host_access => return Ok(()),
             (Availability::Active, None) => return Ok(()),
             (Availability::Active, Some(taint)) => format!("has the taint {taint}"),
-            (Availability::Pause, _) => "is paused".to_string(),
+            (Availability::Pause, _) => "is cordoned".to_string(),
             (Availability::Drain, _) => "is drained".to_string(),
         };
         Err(ApiError::denied(format!("node {}", node.name), reason).hint("omit --node, or name another node"))

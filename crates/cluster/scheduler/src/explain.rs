@@ -282,7 +282,7 @@ fn reason_with(verbs: Verbs, group: &FailureGroup<'_>, ctx: &SchedulingContext<'
         FilterFailure::Removed => format!("{is} removed"),
         FilterFailure::Down => format!("{is} down"),
         FilterFailure::ShuttingDown => format!("{is} shutting down"),
-        FilterFailure::Paused => format!("{is} paused"),
+        FilterFailure::Paused => format!("{is} cordoned"),
         FilterFailure::Drained => format!("{is} drained"),
         FilterFailure::DiskPressure => format!("{has} disk pressure"),
         FilterFailure::MemoryPressure => format!("{has} memory pressure"),
@@ -473,7 +473,7 @@ fn group_hint(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> Hint {
         .into(),
         FilterFailure::Paused | FilterFailure::Drained => {
             hint!(
-                "activate {name} with {}, or add a node",
+                "uncordon {name} with {}, or add a node",
                 Remedy::ActivateNode(name.clone())
             )
         }

@@ -1,6 +1,6 @@
 //! Next steps that a client can take for the user, and the hints that recommend them.
 //!
-//! `hint!("run {}", Remedy::ActivateNode(name))` has the text "run `gantry node activate alpha`", and carries the remedy, from which
+//! `hint!("run {}", Remedy::ActivateNode(name))` has the text "run `gantry node uncordon alpha`", and carries the remedy, from which
 //! the console makes a button. A command that has no button stays plain text.
 //!
 //! **Invariant:** neither [`Remedy`] nor [`Hint`] implements `Display`, so `format!` cannot drop a remedy unnoticed.
@@ -151,7 +151,7 @@ impl Remedy {
                 format!("gantry volume promote{} {volume}", flag(" --force", *force))
             }
             Self::UndeleteVolume => "gantry volume undelete NAME".to_string(),
-            Self::ActivateNode(node) => format!("gantry node activate {node}"),
+            Self::ActivateNode(node) => format!("gantry node uncordon {node}"),
             Self::RemoveNode { node, abandon_volumes } => {
                 format!("gantry node rm{} {node}", flag(" --abandon-volumes", *abandon_volumes))
             }

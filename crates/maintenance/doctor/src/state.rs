@@ -20,7 +20,7 @@ pub fn state(survey: &Survey) -> Option<Check> {
     });
     let mut check = Check::new("state", summary);
     if comparison.is_none() {
-        check.summary = "not compared: that takes a leader and a second server".to_string();
+        check.summary = format!("not compared: {}", why_not_compared(survey));
     }
     if let Some(comparison) = comparison {
         add_differences(&mut check, survey, comparison);
@@ -37,6 +37,15 @@ pub fn state(survey: &Survey) -> Option<Check> {
         }
     }
     (total > 1 || !check.findings.is_empty()).then_some(check)
+}
+
+/// Returns why there is no comparison. A busy server may respond to a probe, and still be too late with its checksum.
+fn why_not_compared(survey: &Survey) -> &'static str {
+    let responding = survey.servers().iter().filter(|server| survey.responds(&server.id));
+    match survey.has_quorum() && responding.count() > 1 {
+        true => "the servers sent no checksums in time; run `gantry doctor` again when they are less busy",
+        false => "that takes a leader and a second server",
+    }
 }
 
 fn add_differences(check: &mut Check, survey: &Survey, comparison: &StateComparison) {

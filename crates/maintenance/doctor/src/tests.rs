@@ -510,6 +510,13 @@ fn the_state_is_ok_only_if_servers_were_compared_and_none_was_repaired() {
     assert_eq!(compared(&["a"], &[]), Status::Unknown);
     assert_eq!(compared(&["a"], &["b"]), Status::Error);
 
+    let mut busy = healthy();
+    busy.views
+        .iter_mut()
+        .for_each(|view| view.reply.state_comparison = None);
+    let check = super::state::state(&busy).expect("there are several servers");
+    assert!(check.summary.contains("no checksums in time"), "{}", check.summary);
+
     let mut survey = healthy();
     let report = survey.views[0].reply.servers[0].report.as_mut().expect("a report");
     report.repairs = [false, true]

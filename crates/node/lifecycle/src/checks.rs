@@ -255,6 +255,10 @@ impl Checks {
             let is_reported = streak <= check.retries || streak.is_power_of_two();
             return match status {
                 Health::Unhealthy if is_reported => failed(streak),
+                // A failure in the start period is expected, and does not count.
+                Health::Starting if !is_success && is_significant && streak == 0 => {
+                    Verdict::Unready(describe("has not passed yet"))
+                }
                 Health::Starting if !is_success && is_significant => failing(),
                 Health::Unhealthy | Health::Starting | Health::Healthy | Health::None => Verdict::None,
             };

@@ -252,6 +252,7 @@ fn the_printed_remedies_resolve_duplicate_lost_deleted_pinned_and_unowned_volume
     assert_rows(&cluster, "h3", "/data/rows", "");
     cluster.until_volumes_are_healthy();
     let old = until_output(&cluster, "volume ls --deleted -q --node h2", "moved.");
+    until_output(&cluster, "plan --without h2", "shop_data   h2     old copy");
     until_done(&cluster, &format!("volume adopt shop_data --copy {}", old.trim()));
     until_resolved_on("h2");
 
@@ -277,7 +278,7 @@ fn the_printed_remedies_resolve_duplicate_lost_deleted_pinned_and_unowned_volume
     run(&cluster, "node drain h2 --keep-volumes");
     run(
         &cluster,
-        &cluster.until_remedy("explain db", "which is drained", "node activate"),
+        &cluster.until_remedy("explain db", "which is drained", "node uncordon"),
     );
     cluster.until_explain_lacks("db", "which is drained");
 

@@ -124,8 +124,11 @@ fn a_reserved_node_takes_the_replicas_builds_and_data_of_its_namespaces_only() {
         build(alice, "--node h2 -t gantry.local/team/web", "true"),
         "has the taint",
     );
-    let _ = admin(cluster, "node pause h3").ok();
-    assert_fails(build(alice, "--node h3 -t gantry.local/team/web", "true"), "is paused");
+    let _ = admin(cluster, "node cordon h3").ok();
+    assert_fails(
+        build(alice, "--node h3 -t gantry.local/team/web", "true"),
+        "is cordoned",
+    );
 }
 
 /// Deploys project files in a namespace that is isolated on `h4`.

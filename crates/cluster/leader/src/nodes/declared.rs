@@ -20,7 +20,7 @@ pub(crate) fn validate(state: &State, node: &mut Node, now: Timestamp) -> Vec<St
         if node.availability == Availability::Active {
             node.facts.labels.clone_from(&known.labels);
             warnings.push(format!(
-                "ignored changed agent labels: run `gantry node pause {}` and restart the agent to apply them",
+                "ignored changed agent labels: run `gantry node cordon {}` and restart the agent to apply them",
                 node.name
             ));
         } else {

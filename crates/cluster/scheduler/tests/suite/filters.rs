@@ -79,7 +79,7 @@ fn each_filter_reports_its_reason() {
             with_node(|node| node.availability = Availability::Pause),
             spec(),
             "availability",
-            "is paused",
+            "is cordoned",
         ),
         (
             with_node(|_| ()),
@@ -261,7 +261,7 @@ fn hint_suggests_activating_the_only_allowed_node() {
     let decisions = cache_of(vec![node(1), node(2), drained, other]).place(&[request(1, 9, &pinned)], NOW);
     let why = decisions[0].result.as_ref().expect_err("its node is drained");
     assert!(why.summary.ends_with("1 node is drained"), "{why}");
-    assert_eq!(why.hint, "activate n3 with `gantry node activate n3`, or add a node");
+    assert_eq!(why.hint, "uncordon n3 with `gantry node uncordon n3`, or add a node");
     assert_eq!(why.remedies, [Remedy::ActivateNode("n3".to_string())]);
 }
 

@@ -190,10 +190,22 @@ pub enum Availability {
     /// Accepts new replicas.
     #[default]
     Active,
-    /// Keeps existing replicas but accepts no new ones.
+    /// Cordoned: keeps existing replicas but accepts no new ones.
     Pause,
     /// Moves its replicas to other nodes.
     Drain,
+}
+
+impl Availability {
+    /// Returns the word for tables and messages. `Display` has Swarm's, which programs read.
+    #[must_use]
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::Active => "active",
+            Self::Pause => "cordoned",
+            Self::Drain => "drain",
+        }
+    }
 }
 
 impl fmt::Display for Availability {

@@ -255,7 +255,7 @@ fn a_paused_node_stays() {
     let (mut world, mut node) = with_machine();
     node.set_availability(Availability::Pause);
     world.write(vec![Op::put(node)]);
-    check_stays(&mut world, "an operator has paused");
+    check_stays(&mut world, "an operator has cordoned");
 }
 
 #[test]

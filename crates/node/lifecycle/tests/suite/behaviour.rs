@@ -261,6 +261,18 @@ fn kept_container_is_only_marked_unhealthy_and_may_recover() {
 }
 
 #[test]
+fn health_check_is_not_called_failing_in_its_start_period() {
+    let mut spec = with_check();
+    spec.health.as_mut().expect("it has a check").start_period = DurationMs(60_000);
+    let mut fixture = Fixture::running(spec);
+    while fixture.message().is_empty() {
+        fixture.wake();
+        fixture.probe(false);
+    }
+    assert_eq!(fixture.message(), "health check has not passed yet: connection refused");
+}
+
+#[test]
 fn unready_replica_reports_the_health_check_failure() {
     let mut fixture = Fixture::running(with_check());
     let mut early = 0;

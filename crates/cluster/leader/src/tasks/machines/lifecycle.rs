@@ -300,7 +300,7 @@ impl Lifecycle<'_> {
         if node.availability == Availability::Active {
             self.needed.contains(&node.id).then_some("replicas are pending")
         } else {
-            Some("an operator has paused or drained its node")
+            Some("an operator has cordoned or drained its node")
         }
     }
 

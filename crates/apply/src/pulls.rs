@@ -19,6 +19,8 @@ pub struct ClusterImages {
     pub digests: BTreeSet<String>,
     /// The addresses of the cluster's own registry, as far as they are known.
     pub registries: BTreeSet<String>,
+    /// The images of a project whose tags still name a build that was rolled back, as the project names them.
+    pub rolled_back: BTreeSet<String>,
 }
 
 impl ClusterImages {
@@ -30,7 +32,7 @@ impl ClusterImages {
         Self {
             references: present.map(|tag| tag.reference).collect(),
             digests,
-            registries: BTreeSet::new(),
+            ..Self::default()
         }
     }
 

@@ -579,6 +579,50 @@ fn a_build_on_a_node_that_the_server_chooses_sets_the_cluster_tag() {
 }
 
 #[test]
+fn a_deployment_reports_all_mistakes_first_and_hides_a_build_that_succeeds() {
+    let user = &User::start(1);
+    let services = "
+name: shop
+services:
+  web: {build: ., command: sleep 10000, stop_grace_period: 0s, secrets: [key, token]}
+  worker: {build: worker, command: sleep 10000, stop_grace_period: 0s}
+secrets: {key: {external: true}, token: {external: true}}
+";
+    let manifest = user.write("app/compose.yaml", services);
+    let compose = |arguments: &[&str]| user.gantry(&[&["compose", "-f", &manifest], arguments].concat());
+    user.write("app/Dockerfile", "FROM busybox:v1\nRUN seq 1000 1100\n");
+    user.write("app/worker/Dockerfile", "FROM busybox:v1\nRNU true\n");
+    let refused = compose(&["up", "--wait"]).fails_with(1);
+    for mistake in ["RNU", "secret shop/key", "secret shop/token"] {
+        assert!(refused.contains(mistake), "{refused}");
+    }
+    assert!(!refused.contains("building"), "{refused}");
+
+    for secret in ["key", "token"] {
+        let _ = user.gantry(&["secret", "create", "-n", "shop", secret, &manifest]).ok();
+    }
+    user.write("app/worker/Dockerfile", "FROM busybox:v1\nRUN expr 6000 + 66; false\n");
+    let failed = compose(&["up", "--wait"]).fails_with(1);
+    assert!(failed.contains("6066") && !failed.contains("1042"), "{failed}");
+
+    user.write("app/worker/Dockerfile", "FROM busybox:v1\n");
+    let deployed = compose(&["up", "--wait"]);
+    let last = deployed.err.lines().last().unwrap_or_default();
+    assert!(
+        last.starts_with("took ") && !deployed.err.contains("DONE"),
+        "{deployed:?}"
+    );
+    let detailed = compose(&["--progress", "plain", "up", "--build", "-d"]);
+    assert!(detailed.err.contains("CACHED"), "{detailed:?}");
+
+    let explained = user.gantry(&["explain", "shop"]).ok();
+    assert!(
+        explained.starts_with("project shop: ") && explained.contains("  - worker: 1/1 ready"),
+        "{explained}"
+    );
+}
+
+#[test]
 fn a_project_keeps_its_build_when_another_moves_their_tag() {
     let user = &User::start(1);
     user.write("app/Dockerfile", "FROM busybox:v1\nCOPY version /\n");

@@ -47,6 +47,34 @@ fn failed_release_is_rolled_back_without_running_its_migration_again() {
 }
 
 #[test]
+fn up_builds_an_image_again_whose_last_build_was_rolled_back() {
+    let project = Project::start(
+        "services:
+  db: { <<: *base, image: shop-db, build: db, secrets: [key] }
+secrets: { key: { file: db/key.txt } }
+",
+    );
+    let context = project.cluster.dir().join("db");
+    std::fs::create_dir(&context).expect("a directory");
+    let write = |name: &str, text: &str| std::fs::write(context.join(name), text).expect("a file");
+    write("Dockerfile", "FROM busybox:v1\nCOPY . /app\n");
+    write("key.txt", "secret");
+    write("version", "good");
+    let first = project.run("up -d");
+    assert!(first.contains("copies key.txt, the file of a secret"), "{first}");
+    write("version", "bad");
+    project.run("up -d --build");
+    project.run("rollback");
+
+    write("version", "repaired");
+    let repaired = project.run("up -d");
+    assert!(repaired.contains("its last build was rolled back"), "{repaired}");
+    assert_eq!(project.in_db("cat /app/version"), "repaired");
+    let again = project.run("up -d");
+    assert!(!again.contains("rolled back"), "{again}");
+}
+
+#[test]
 fn release_is_judged_by_its_own_containers() {
     let release = |version: u32, side: &str| {
         format!(

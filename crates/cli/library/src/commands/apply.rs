@@ -14,7 +14,7 @@ use crate::output;
 use crate::output::progress::Mode;
 use crate::workflows::changes::{changes_json, changes_text};
 use crate::workflows::deploy::ensure_images::ImageArgs;
-use crate::workflows::deploy::{prepare, request_deletion, require_services};
+use crate::workflows::deploy::{Uploaded, prepare, request_deletion, require_services};
 use crate::workflows::manifest::{self, Manifest, ManifestArgs};
 use crate::workflows::project::selection;
 use crate::workflows::wait::{self, WaitArgs};
@@ -61,26 +61,29 @@ pub async fn apply(global: &Global, args: &ApplyArgs) -> Outcome {
     if let Some(manifest) = kubernetes::read(global, &args.manifest, &options)? {
         return manifest.apply(global, &args.wait).await;
     }
-    let prepared = prepare(global, manifest::read(global, &args.manifest)?, args.images).await?;
-    let (client, application) = prepared.upload(global, Mode::Auto).await?;
+    let mut prepared = prepare(global, manifest::read(global, &args.manifest)?, args.images).await?;
+    prepared.prune = args.prune;
+    let Uploaded {
+        client,
+        application,
+        mut phases,
+    } = prepared.upload(global, Mode::Auto).await?;
     let reply = client.apply(&application, args.prune).await?;
+    phases.end("apply");
     let namespace = application.namespace.to_string();
     let json = json!({
         "namespace": namespace, "revision": reply.revision, "release": reply.release, "changes": changes_json(&reply.changes),
     });
     global.print(&namespace, &json, || changes_text(&namespace, &reply.changes, ""))?;
     let names: Vec<String> = application.services.keys().map(ToString::to_string).collect();
-    if names.is_empty() {
+    if names.is_empty() || !args.wait.wait {
         return Ok(());
     }
-    wait::for_apply(
-        &client,
-        &args.wait.of_release(reply.release),
-        &namespace,
-        &names,
-        reply.revision,
-    )
-    .await
+    let waiting = args.wait.of_release(reply.release);
+    wait::for_apply(&client, &waiting, &namespace, &names, reply.revision).await?;
+    phases.end("rollout");
+    phases.report(Mode::Auto);
+    Ok(())
 }
 
 /// Deletes the services of the manifest, or the services given as arguments.

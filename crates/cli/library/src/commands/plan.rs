@@ -11,7 +11,7 @@ use crate::complete;
 use crate::failure::Outcome;
 use crate::workflows::deploy::ensure_images::ImageArgs;
 use crate::workflows::deploy::plan::{impacts_json, impacts_text, moves_json, moves_text, preview};
-use crate::workflows::deploy::prepare;
+use crate::workflows::deploy::{prepare, spare_copies};
 use crate::workflows::kubernetes;
 use crate::workflows::manifest::{self, ManifestArgs};
 
@@ -38,9 +38,13 @@ pub async fn run(global: &Global, args: &PlanArgs) -> Outcome {
     if !args.without.is_empty() && !args.manifest.has_files() && !args.what_if {
         let client = Client::open(global).await?;
         let reply = client.cluster().plan(&request(args)).await?;
-        let json = json!({ "node_removal": impacts_json(&reply.removal_impacts), "volume_moves": moves_json(&reply.volume_moves) });
+        let copies = spare_copies::on_nodes(&client, &args.without).await?;
+        let json = json!({
+            "node_removal": impacts_json(&reply.removal_impacts), "volume_moves": moves_json(&reply.volume_moves),
+            "spare_copies": copies,
+        });
         return global.print("plan", &json, || {
-            impacts_text(&reply.removal_impacts) + &moves_text(&reply.volume_moves)
+            impacts_text(&reply.removal_impacts) + &moves_text(&reply.volume_moves) + &spare_copies::text(&copies)
         });
     }
     let options = [

@@ -14,6 +14,7 @@ pub mod disk_usage;
 pub mod docker_config;
 pub mod endpoints;
 pub mod images;
+pub mod ingress_nodes;
 pub mod kubernetes;
 pub mod logs;
 pub mod manifest;

@@ -181,12 +181,14 @@ fn table(
     now: Timestamp,
 ) -> Table {
     let mut table = Table::new(&["ID", "NAME", "NODE", "STATUS", "RESTARTS", "MESSAGE"])
-        .wide(&["ADDRESS", "REVISION", "DESIRED", "CREATED"]);
+        .wide(&["ADDRESS"])
+        .column("REVISION", lists_former_revision(&replicas))
+        .wide(&["DESIRED", "CREATED"]);
     let asleep = sleeping(&replicas, statuses);
     for replica in replicas {
         let node = replica
             .node
-            .map(|id| nodes.get(&id).cloned().unwrap_or_else(|| id.to_string()));
+            .map(|id| nodes.get(&id).cloned().unwrap_or_else(|| format!("{id} (removed)")));
         let name = name(&replica, nodes);
         let node = node.unwrap_or_default();
         // The last report of a node that is down is stale.
@@ -236,6 +238,14 @@ fn table(
         table.add_docker(docker);
     }
     table
+}
+
+/// Returns whether a stopped replica is listed under the same name as one of another revision. `replicas` are in [`order`].
+fn lists_former_revision(replicas: &[Replica]) -> bool {
+    replicas.array_windows().any(|[newer, older]| {
+        let has_stopped = newer.observed.phase == Phase::Stopped || older.observed.phase == Phase::Stopped;
+        newer.service == older.service && newer.slot == older.slot && newer.revision != older.revision && has_stopped
+    })
 }
 
 /// Returns the status and the message of a replica that is ready but does not work, such as `running 3m (wrong port)`.
@@ -366,6 +376,21 @@ mod tests {
             is_watched: false,
             extra: Default::default(),
         }
+    }
+
+    #[test]
+    fn earlier_replicas_have_their_revision_and_a_removed_node_is_marked() {
+        let stopped = Observed {
+            phase: Phase::Stopped,
+            ..Observed::default()
+        };
+        let mut replicas = vec![replica(1, stopped.clone()), replica(1, stopped)];
+        replicas[1].revision = 2;
+        let empty = (&BTreeMap::new(), &BTreeMap::new());
+        let text = table(replicas, empty, &BTreeMap::new(), &BTreeMap::new(), Timestamp(0)).render(false);
+        let revisions = text.lines().filter_map(|line| line.split_whitespace().last());
+        assert_eq!(Vec::from_iter(revisions), ["REVISION", "1", "2"]);
+        assert!(text.contains("0000000000001 (removed)"), "{text}");
     }
 
     #[test]

@@ -4,6 +4,7 @@ mod addresses;
 mod certificates;
 mod claims;
 mod empty_volumes;
+mod external;
 mod faults;
 mod follow;
 mod frontends;
@@ -314,34 +315,6 @@ fn external_volume_must_exist() {
 
     shop.volumes.get_mut(&name("data")).expect("declared").external = true;
     assert!(cluster.apply(&shop).is_empty(), "the replicas stay");
-}
-
-#[test]
-fn external_network_must_exist() {
-    let mut cluster = Cluster::new();
-    let on = |network: &str, external: bool| {
-        let mut service_spec = spec();
-        let attachment = NetworkAttachment {
-            network: "yard".to_string(),
-            ..NetworkAttachment::default()
-        };
-        service_spec.networks = [(name(network), attachment)].into();
-        let mut application = application(&[("web", service_spec)]);
-        let yard = NetworkSpec {
-            external,
-            shared_name: Some(name("yard")),
-            ..NetworkSpec::default()
-        };
-        application.networks.insert(name(network), yard);
-        application
-    };
-    let refused =
-        admission::apply(&cluster.state, &cluster.env, &on("outside", true), false).expect_err("there is none");
-    assert_eq!(refused.object, "network yard");
-    assert!(refused.hint.contains("gantry network create yard"), "{refused}");
-    // A service that declares it as non-external creates it.
-    cluster.apply(&on("own", false));
-    assert!(admission::apply(&cluster.state, &cluster.env, &on("outside", true), false).is_ok());
 }
 
 fn secret(text: &str) -> DataSpec {

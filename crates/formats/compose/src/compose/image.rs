@@ -16,6 +16,8 @@ use crate::yaml::cursor::Cursor;
 pub struct ImageSource {
     /// The build that produces the image.
     pub build: Option<BuildSpec>,
+    /// The files of the project's secrets, which the build should not copy. Empty without a build.
+    pub secret_files: Vec<String>,
     /// When to pull the image.
     pub policy: PullPolicy,
     /// The image platform. Defaults to the node's.
@@ -77,8 +79,11 @@ pub(crate) fn source(service: &Cursor<'_>, context: &Context<'_>) -> ImageSource
     let policy = service
         .read("pull_refresh_after", |at| refresh_after(at, service))
         .or(policy);
+    let secrets = context.secret_sources.values().filter(|_| build.is_some());
+    let secret_files = secrets.filter_map(|(file, _)| file.clone()).collect();
     ImageSource {
         build,
+        secret_files,
         policy: policy.unwrap_or_default(),
         platform,
         watch: develop::rules(service, context),

@@ -11,8 +11,8 @@ use gantry_model::{ApiError, ByteSize};
 use crate::complete;
 use crate::output::progress::Mode;
 use crate::value_error::ValueError;
-use crate::workflows::build::BuildJob;
 use crate::workflows::build::sink::{ImageExport, Target};
+use crate::workflows::build::{BuildJob, Detail};
 
 // Arguments of `gantry build`.
 #[derive(Debug, Args)]
@@ -238,9 +238,10 @@ impl BuildArgs {
             annotations,
             push: self.push,
             node: self.node,
-            progress: if is_quiet { Mode::Quiet } else { self.progress },
+            progress: Detail::Steps(if is_quiet { Mode::Quiet } else { self.progress }),
             target,
             result_files: self.iidfile.into_iter().chain(self.metadata_file).collect(),
+            secret_files: Vec::new(),
         })
     }
 }

@@ -29,6 +29,7 @@ use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
+use crate::workflows::ingress_nodes::IngressView;
 use crate::workflows::status::{show, status};
 use crate::{address, output, prompt};
 
@@ -298,7 +299,14 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
         false => Idempotency::NonIdempotent,
     };
     let client = Client::open(global).await?;
+    let ingress = match args.ingress_nodes {
+        Some(_) => IngressView::read(&client).await,
+        None => None,
+    };
     let reply = client.cluster().with(idempotency).update_cluster(&request).await?;
+    if let Some(before) = ingress {
+        before.warn_of_changes(&client).await;
+    }
     let config = ClusterConfig::from_proto(reply).map_err(ApiError::from)?;
     let is_timing_set = args.heartbeat.or(args.lease).or(args.election_timeout).is_some();
     let safe_lease = gantry_rpc::timeouts::shortest_safe_lease(&config);

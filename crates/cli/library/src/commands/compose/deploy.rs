@@ -21,7 +21,8 @@ use crate::output;
 use crate::output::progress::Mode;
 use crate::values;
 use crate::workflows::deploy::ensure_images::{self, ImageArgs};
-use crate::workflows::deploy::{Prepared, plan, prepare, request_deletion};
+use crate::workflows::deploy::phases::Phases;
+use crate::workflows::deploy::{Prepared, Uploaded, plan, prepare, request_deletion};
 use crate::workflows::manifest::Manifest;
 use crate::workflows::project::selection::{self, Names, Services, strings};
 use crate::workflows::project::{StopTimeout, request_start};
@@ -96,6 +97,7 @@ pub struct Deployment {
     pub release: u32,
     pub tracker: Tracker,
     pub timeout: StopTimeout,
+    pub phases: Phases,
     orphans: Names,
 }
 
@@ -248,9 +250,14 @@ impl Plan {
     }
 
     /// Builds the images and writes the services.
-    pub async fn apply(self, global: &Global, args: &DeployArgs, progress: Mode) -> Result<Deployment, Failure> {
+    pub async fn apply(mut self, global: &Global, args: &DeployArgs, progress: Mode) -> Result<Deployment, Failure> {
         let build_progress = if args.quiet_build { Mode::Quiet } else { progress };
-        let (client, mut application) = self.prepared.upload(global, build_progress).await?;
+        self.prepared.prune = self.prune;
+        let Uploaded {
+            client,
+            mut application,
+            mut phases,
+        } = self.prepared.upload(global, build_progress).await?;
         restart_dependants(&client, &mut application, self.restartable, self.prune).await?;
         let namespace = application.namespace.to_string();
         for (name, count) in self.kept.iter().filter_map(|(name, count)| Some((name, (*count)?))) {
@@ -279,6 +286,7 @@ impl Plan {
             remove_replaced(&client, &namespace, &request, self.renewed, progress).await?;
         }
         let reply = client.apply_request(request).await?;
+        phases.end("apply");
         for change in &reply.changes {
             for warning in &change.warnings {
                 output::warn(&format!("{namespace}/{}: {warning}", change.name));
@@ -302,12 +310,21 @@ impl Plan {
             release: reply.release,
             tracker,
             timeout: args.timeout,
+            phases,
             orphans: self.orphans,
         })
     }
 }
 
 impl Deployment {
+    /// Ends a successful `up`: removes the orphans, and reports how long each phase has taken.
+    pub async fn finish(&mut self, progress: Mode) -> Outcome {
+        self.remove_orphans(progress).await?;
+        self.phases.end("cleanup");
+        self.phases.report(progress);
+        Ok(())
+    }
+
     /// Removes the orphans, unless the apply has, and waits until they are gone.
     pub async fn remove_orphans(&self, progress: Mode) -> Outcome {
         if self.orphans.is_empty() {

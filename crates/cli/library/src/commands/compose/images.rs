@@ -18,6 +18,7 @@ use crate::failure::{Failure, Outcome};
 use crate::output;
 use crate::output::progress::Mode;
 use crate::unsupported_flags::{UnsupportedFlags, UnsupportedSet};
+use crate::workflows::build::Detail;
 use crate::workflows::deploy::ensure_images::{self, ImageArgs};
 use crate::workflows::images::transfer;
 use crate::workflows::manifest;
@@ -218,7 +219,7 @@ pub async fn build(global: &Global, options: &ProjectOptions, args: &BuildArgs) 
         }
     } else {
         let progress = if args.quiet { Mode::Quiet } else { options.progress() };
-        ensure_images::run(global, &images.client, steps, progress).await?;
+        ensure_images::run(global, &images.client, steps, Detail::Steps(progress)).await?;
     }
     for image in images.pushed().iter().filter(|_| args.push) {
         push_one(global, options, &images, image, args.quiet).await?;

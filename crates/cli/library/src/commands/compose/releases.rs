@@ -216,11 +216,14 @@ pub async fn wait_or_roll_back(deployment: &mut Deployment, readiness: Readiness
     deployment.tracker.offers_rollback = false;
     let selected = &judged(deployment).await?;
     let mut outcome = readiness.wait_for(&mut deployment.tracker, selected).await;
-    let Deployment { client, namespace, .. } = &*deployment;
+    deployment.phases.end("rollout");
+    let client = &deployment.client;
+    let namespace = &deployment.namespace;
     if outcome.is_ok() {
         let mut quietly = WaitArgs::unless_detached(false).quiet(true);
         quietly.timeout = readiness.timeout().unwrap_or(quietly.timeout);
         outcome = wait::for_apply(client, &quietly, namespace, &strings(selected), deployment.version).await;
+        deployment.phases.end("monitor");
     }
     if outcome.is_ok() && deployment.release > 0 {
         outcome = require_running(client, namespace, selected).await;

@@ -129,7 +129,7 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &UpArgs) -> Ou
     }
     if args.rollback_on_failure {
         releases::wait_or_roll_back(&mut deployment, args.readiness, progress).await?;
-        return deployment.remove_orphans(progress).await.and(guests_started);
+        return deployment.finish(progress).await.and(guests_started);
     }
     guests_started?;
     if args.detach || args.readiness.wait || args.deploy.no_start {
@@ -137,8 +137,9 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &UpArgs) -> Ou
             args.readiness
                 .wait_for(&mut deployment.tracker, &deployment.selected)
                 .await?;
+            deployment.phases.end("rollout");
         }
-        return deployment.remove_orphans(progress).await;
+        return deployment.finish(progress).await;
     }
     let watching = async {
         match args.attachment.watch {

@@ -18,7 +18,7 @@ use crate::output::progress::Mode;
 use crate::output::{self, Table};
 use crate::workflows::changes::changes_text;
 use crate::workflows::deploy::ensure_images::ImageArgs;
-use crate::workflows::deploy::prepare;
+use crate::workflows::deploy::{Uploaded, prepare};
 use crate::workflows::kubernetes;
 use crate::workflows::manifest::{self, ManifestArgs};
 use crate::workflows::wait::{self, WaitArgs};
@@ -143,8 +143,11 @@ async fn up(global: &Global, args: &UpArgs) -> Outcome {
         build: !args.images.no_build,
         ..args.images
     };
-    let prepared = prepare(global, manifest, images).await?;
-    let (client, application) = prepared.upload(global, Mode::Auto).await?;
+    let mut prepared = prepare(global, manifest, images).await?;
+    prepared.prune = true;
+    let Uploaded {
+        client, application, ..
+    } = prepared.upload(global, Mode::Auto).await?;
     let reply = client.apply(&application, true).await?;
     output::note_lines(&changes_text(name, &reply.changes, ""));
     let mut waiting = WaitArgs::unless_detached(false);

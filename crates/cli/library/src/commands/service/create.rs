@@ -75,7 +75,7 @@ pub async fn run(global: &Global, client: &Client, args: &CreateArgs) -> Outcome
         ..ImageArgs::default()
     };
     let prepared = deploy::prepare(global, manifest, images).await?;
-    let (_, application) = prepared.upload(global, Mode::Auto).await?;
+    let application = prepared.upload(global, Mode::Auto).await?.application;
     let request = ApplyRequest {
         application: Some(application.to_proto()),
         create_only: true,

@@ -137,8 +137,11 @@ async fn deploy(global: &Global, args: &DeployArgs) -> Outcome {
         with_registry_auth: args.with_registry_auth,
         ..ImageArgs::default()
     };
-    let prepared = deploy::prepare(global, manifest::read(global, &files)?, images).await?;
-    let (client, application) = prepared.upload(global, Mode::Auto).await?;
+    let mut prepared = deploy::prepare(global, manifest::read(global, &files)?, images).await?;
+    prepared.prune = args.prune;
+    let deploy::Uploaded {
+        client, application, ..
+    } = prepared.upload(global, Mode::Auto).await?;
     let reply = client.apply(&application, args.prune).await?;
     let names: Vec<String> = application.services.keys().map(ToString::to_string).collect();
     report(global, &args.stack, &reply.changes)?;

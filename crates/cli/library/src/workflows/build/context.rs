@@ -90,6 +90,17 @@ impl Contexts {
         Ok(contexts)
     }
 
+    /// Returns whether [`Self::open`] would read standard input, clone a repository or download an archive.
+    pub fn are_fetched(spec: &BuildSpec) -> bool {
+        let is_fetched = |value: &String| value == "-" || is_web(value) || GitSource::parse_context(value).is_some();
+        let mut inputs = spec
+            .additional_contexts
+            .values()
+            .chain([&spec.context])
+            .chain(&spec.dockerfile);
+        inputs.any(is_fetched)
+    }
+
     /// Uses an archive as the context, and any other input as a Dockerfile with an empty context.
     fn load_piped(&mut self, bytes: &[u8], origin: &str) -> Result<(), ApiError> {
         if !repository::is_archive(bytes) {
@@ -276,8 +287,7 @@ fn text_of(bytes: &[u8], origin: &str) -> Result<String, ApiError> {
 /// Downloads an HTTP URL that is not a Git repository; returns `None` for any other value. Uses a separate thread,
 /// because the caller's thread may not be allowed to block.
 fn download_url(value: &str) -> Result<Option<Vec<u8>>, ApiError> {
-    let is_web = value.starts_with("http://") || value.starts_with("https://");
-    if !is_web || GitSource::parse_context(value).is_some() {
+    if !is_web(value) || GitSource::parse_context(value).is_some() {
         return Ok(None);
     }
     let fetch = || {
@@ -291,6 +301,10 @@ fn download_url(value: &str) -> Result<Option<Vec<u8>>, ApiError> {
     bytes
         .map(Some)
         .map_err(|error| ApiError::invalid("context", failed(error)))
+}
+
+fn is_web(value: &str) -> bool {
+    value.starts_with("http://") || value.starts_with("https://")
 }
 
 async fn download(url: &str) -> io::Result<Vec<u8>> {

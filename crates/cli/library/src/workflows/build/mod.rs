@@ -5,6 +5,7 @@
 
 mod cache;
 pub mod context;
+mod copied_secrets;
 mod digests;
 mod dir;
 pub mod dockerfile;
@@ -29,8 +30,9 @@ use self::progress::Progress;
 use super::docker_config::{self, proxies};
 use super::images::publish::{named, publish_reported};
 use crate::args::Global;
-use crate::failure::Failure;
-use crate::output::progress::Mode;
+use crate::failure::{Failure, Outcome};
+use crate::output;
+pub use progress::Detail;
 pub use sink::Target;
 
 /// A build request, from `gantry build` or `gantry apply`.
@@ -46,12 +48,14 @@ pub struct BuildJob {
     pub push: bool,
     /// The node to build on. Defaults to the local node.
     pub node: Option<String>,
-    /// The progress output mode.
-    pub progress: Mode,
+    /// How much of the build is shown.
+    pub progress: Detail,
     /// The output destination.
     pub target: Target,
     /// The files that the caller writes after the build.
     pub result_files: Vec<PathBuf>,
+    /// The files of secrets that the image should not contain, besides those of the build's own secrets.
+    pub secret_files: Vec<String>,
 }
 
 /// Builds one image and displays progress. Returns `None` if the output was only written to a file.
@@ -60,12 +64,16 @@ pub struct BuildJob {
 /// Fails if a local input is missing or invalid, or if the build fails. The output of the failed step has already been
 /// printed.
 pub async fn build(global: &Global, mut job: BuildJob) -> Result<Option<BuildResult>, Failure> {
-    for (name, value) in proxies() {
-        job.spec.args.entry(name).or_insert(Some(value));
-    }
+    job.spec = with_proxies(job.spec);
     let contexts = Arc::new(Contexts::open(&job.spec)?);
     let text = dockerfile::read(&job.spec, &contexts)?;
     let read = dockerfile::plan(&text, &job.spec, &contexts)?;
+    if let Some(context) = contexts.main() {
+        let own = job.spec.secrets.iter().filter_map(|secret| secret.file.as_ref());
+        for warning in copied_secrets::warnings(&text, context, own.chain(&job.secret_files)) {
+            output::warn(&warning);
+        }
+    }
     let request = request(&job, &text, &read.registries, &contexts).await?;
     let engine = Engine::open(global, job.node.as_deref()).await?;
     let progress = Progress::new(job.progress);
@@ -82,6 +90,27 @@ pub async fn build(global: &Global, mut job: BuildJob) -> Result<Option<BuildRes
         publish_reported(global, &engine, &job.tags, named(&result.references, digest)).await?;
     }
     Ok(result)
+}
+
+/// Checks that the contexts and the Dockerfile exist, and that the Dockerfile is valid. A build that fetches a context is not checked,
+/// since it would fetch twice.
+///
+/// # Errors
+/// Fails as [`build`] would before it connects to a node.
+pub fn check(spec: &BuildSpec) -> Outcome {
+    if Contexts::are_fetched(spec) {
+        return Ok(());
+    }
+    let spec = with_proxies(spec.clone());
+    let contexts = Contexts::open(&spec)?;
+    dockerfile::graph(&dockerfile::read(&spec, &contexts)?, &spec, &contexts).map(drop)
+}
+
+fn with_proxies(mut spec: BuildSpec) -> BuildSpec {
+    for (name, value) in proxies() {
+        spec.args.entry(name).or_insert(Some(value));
+    }
+    spec
 }
 
 async fn request(

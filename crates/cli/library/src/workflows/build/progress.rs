@@ -8,7 +8,7 @@ use gantry_model::build::BuildEvent;
 use gantry_model::{ByteSize, DurationMs, Timestamp};
 
 use crate::output;
-use crate::output::progress::Mode;
+use crate::output::progress::{LastingLines, Mode};
 use crate::output::screen::{Screen, sanitize};
 use crate::terminal;
 
@@ -26,6 +26,15 @@ const TRANSFER_INTERVAL: DurationMs = DurationMs(2000);
 
 /// Maximum word length in a transfer's name: `sha256:` and twelve digits are enough to identify a layer.
 const TRANSFER_NAME_MAX: usize = 19;
+
+/// How much of a build is shown. The output of a failed step always is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Detail {
+    /// Every step, in this mode.
+    Steps(Mode),
+    /// On a terminal, the running steps, which leave nothing behind. Otherwise only the titles of slow steps.
+    Brief,
+}
 
 /// The step at which a build failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,6 +71,8 @@ struct Step {
 enum Style {
     Plain { last: Option<u32> },
     Live(Screen),
+    BriefLive(Screen),
+    BriefPlain(LastingLines),
     Json,
     Quiet,
 }
@@ -79,14 +90,16 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Creates a display in the given mode.
-    pub fn new(mode: Mode) -> Self {
-        let style = match mode {
-            Mode::Auto if terminal::stderr_is_tty() => Style::Live(Screen::default()),
-            Mode::Tty => Style::Live(Screen::default()),
-            Mode::Auto | Mode::Plain => Style::Plain { last: None },
-            Mode::Rawjson => Style::Json,
-            Mode::Quiet => Style::Quiet,
+    /// Creates an empty display.
+    pub fn new(detail: Detail) -> Self {
+        let style = match detail {
+            Detail::Brief if terminal::stderr_is_tty() => Style::BriefLive(Screen::default()),
+            Detail::Brief => Style::BriefPlain(LastingLines::default()),
+            Detail::Steps(Mode::Auto) if terminal::stderr_is_tty() => Style::Live(Screen::default()),
+            Detail::Steps(Mode::Tty) => Style::Live(Screen::default()),
+            Detail::Steps(Mode::Auto | Mode::Plain) => Style::Plain { last: None },
+            Detail::Steps(Mode::Rawjson) => Style::Json,
+            Detail::Steps(Mode::Quiet) => Style::Quiet,
         };
         Self {
             style,
@@ -101,7 +114,7 @@ impl Progress {
 
     /// Returns whether the display needs periodic redraws.
     pub const fn is_live(&self) -> bool {
-        matches!(self.style, Style::Live(_))
+        matches!(self.style, Style::Live(_) | Style::BriefLive(_) | Style::BriefPlain(_))
     }
 
     /// Returns the failed step, if any.
@@ -145,7 +158,7 @@ impl Progress {
                 }
             }
         }
-        if self.is_live() && !self.pending.is_empty() {
+        if !self.pending.is_empty() {
             self.redraw(now);
         }
     }
@@ -273,7 +286,7 @@ impl Progress {
     }
 
     fn live_line(&mut self, line: String, elapsed: DurationMs) {
-        if self.is_live() {
+        if matches!(self.style, Style::Live(_)) {
             self.pending.push(format!("{line}  {}", seconds(elapsed, 1)));
         }
     }
@@ -282,8 +295,14 @@ impl Progress {
     pub fn redraw(&mut self, now: DurationMs) {
         let live = self.live_lines(now);
         let done = std::mem::take(&mut self.pending);
-        if let Style::Live(screen) = &mut self.style {
-            screen.draw(&done, &live);
+        match &mut self.style {
+            Style::Live(screen) | Style::BriefLive(screen) => screen.draw(&done, &live),
+            Style::BriefPlain(lasting) => {
+                let running = self.steps.values().filter(|step| step.running);
+                let titles = running.map(|step| format!(" => {}", step.title)).collect();
+                lasting.update(titles, now).iter().for_each(|title| output::note(title));
+            }
+            Style::Plain { .. } | Style::Json | Style::Quiet => {}
         }
     }
 
@@ -318,7 +337,7 @@ impl Progress {
     /// Clears the live area, then prints the last output lines of the failed step and all warnings.
     pub fn finish(mut self) {
         let done = std::mem::take(&mut self.pending);
-        if let Style::Live(screen) = &mut self.style {
+        if let Style::Live(screen) | Style::BriefLive(screen) = &mut self.style {
             screen.draw(&done, &[]);
         }
         if let Some(failed) = &self.failed
@@ -387,7 +406,7 @@ mod tests {
     }
 
     fn progress(mode: Mode, events: Vec<BuildEvent>) -> Progress {
-        let mut progress = Progress::new(mode);
+        let mut progress = Progress::new(Detail::Steps(mode));
         for (index, event) in events.into_iter().enumerate() {
             progress.apply(event, DurationMs(index as u64 * 1000));
         }

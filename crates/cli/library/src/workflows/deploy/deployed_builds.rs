@@ -1,4 +1,5 @@
 //! Keeps the build that a service runs when a user whose builds have another tag deploys it, or another project has moved its tag.
+//! It also finds the builds that were rolled back.
 //!
 //! **Invariant:** only a service that already uses the other tag keeps it. No tag moves, and no build gets that image as its base.
 //! Out of scope: denying host access to an editor's image, which admission does.
@@ -16,7 +17,7 @@ use gantry_apply::pulls::{ClusterImages, images};
 use gantry_client::{Client, Engine};
 use gantry_compose::ImageSource;
 use gantry_model::container::PullPolicy;
-use gantry_model::object::{ImageRecord, Service, TagRecord};
+use gantry_model::object::{ImageRecord, RolloutKind, Service, TagRecord};
 use gantry_model::resource::image_namespace;
 use gantry_model::spec::{Application, ServiceSpec};
 use gantry_model::{ApiError, ImageReference, Name};
@@ -70,6 +71,61 @@ pub(super) async fn keep(
         }
     }
     Ok(has_kept)
+}
+
+/// Returns the images whose tags still name the build that a rollback has undone. They are built again, because a user who has
+/// repaired the sources would otherwise deploy that build once more.
+pub(super) async fn rolled_back(
+    client: &Client,
+    application: &Application,
+    sources: &BTreeMap<Name, ImageSource>,
+    known: &ClusterImages,
+    args: ImageArgs,
+) -> Result<BTreeSet<String>, ApiError> {
+    let built = built_if_missing(application, sources, args);
+    let mut undone = BTreeSet::new();
+    if built.is_empty() || args.no_build {
+        return Ok(undone);
+    }
+    let project = application.namespace.as_str();
+    let mut services = client.services(project).await?;
+    services.retain(|service| {
+        service
+            .rollout
+            .as_deref()
+            .is_some_and(|rollout| rollout.kind == RolloutKind::Rollback)
+    });
+    if services.is_empty() {
+        return Ok(undone);
+    }
+    let (records, tags) = client.images().await?;
+    for image in built {
+        let tag = canonical(&known.cluster_name(&image));
+        let Some(tagged) = tagged_image(&tag, &records, &tags) else {
+            continue;
+        };
+        let has_left = |service: &Service| {
+            runs_other_digest(service, &image, &tagged.digest) && !is_built_since_deployment(service, &tag, &tags)
+        };
+        if !services.iter().any(has_left) {
+            continue;
+        }
+        // The build of another project, or one that a user has pushed, may not come from these sources.
+        if !is_shareable(&image, application)
+            || building_project(client, tagged, &tag)
+                .await
+                .is_ok_and(|builder| builder.as_deref() == Some(project))
+        {
+            undone.insert(image);
+        }
+    }
+    Ok(undone)
+}
+
+/// Returns whether a service uses `image`, but not the build with this digest.
+fn runs_other_digest(service: &Service, image: &str, digest: &str) -> bool {
+    let mut images = service.spec.images();
+    images.any(|(used, pinned)| used == image && pinned.as_deref().is_some_and(|pinned| pinned != digest))
 }
 
 /// Pins `image` to the digests that the project's services run, if its tag now names the build of another project.

@@ -23,7 +23,7 @@ use crate::failure::{Failure, Outcome};
 use crate::output;
 use crate::output::progress::Mode;
 use crate::workflows::build::sink::Target;
-use crate::workflows::build::{self, BuildJob};
+use crate::workflows::build::{self, BuildJob, Detail};
 
 /// Prefix of a build context that refers to another service's image.
 const SERVICE_CONTEXT: &str = "service:";
@@ -76,6 +76,7 @@ pub struct Step {
     /// The name of the image in the cluster.
     tag: String,
     spec: BuildSpec,
+    secret_files: Vec<String>,
     reason: &'static str,
     /// Whether the cluster has no image with this name yet.
     is_new: bool,
@@ -110,6 +111,7 @@ pub fn plan(
                     image: image.to_string(),
                     tag: cluster_images.cluster_name(image),
                     spec: with_images(spec, application),
+                    secret_files: source.secret_files,
                     reason,
                     is_new,
                 };
@@ -295,6 +297,7 @@ fn decide(
         PullPolicy::Build => Some("pull_policy: build"),
         PullPolicy::Always if is_pullable => return (policy, None),
         PullPolicy::Every(_) if is_pullable && !is_new => return (policy, None),
+        _ if cluster_images.rolled_back.contains(image) => Some("its last build was rolled back"),
         PullPolicy::Missing | PullPolicy::Never | PullPolicy::Always | PullPolicy::Every(_) => {
             is_new.then_some("not in the cluster")
         }
@@ -374,27 +377,28 @@ pub async fn cluster_images(client: &Client) -> Result<ClusterImages, ApiError> 
 ///
 /// # Errors
 /// Stops at the first build that fails.
-pub async fn run(global: &Global, client: &Client, steps: Vec<Step>, progress: Mode) -> Outcome {
+pub async fn run(global: &Global, client: &Client, steps: Vec<Step>, progress: Detail) -> Outcome {
     for step in steps {
         let reference: ImageReference = step
             .tag
             .parse()
             .map_err(|error: gantry_model::ImageRefError| ApiError::invalid(&step.image, error.to_string()))?;
-        if !matches!(progress, Mode::Quiet | Mode::Rawjson) {
+        if !matches!(progress, Detail::Steps(Mode::Quiet | Mode::Rawjson)) {
             output::note(&step.line(true));
         }
-        let digests = build_one(global, step.image, step.spec, progress).await?;
+        let digests = build_one(global, step, progress).await?;
         wait_until_reported(client, &reference, &digests).await?;
     }
     Ok(())
 }
 
 /// Builds one image and returns its digests, one per platform.
-async fn build_one(global: &Global, image: String, spec: BuildSpec, progress: Mode) -> Result<Vec<String>, Failure> {
-    let mut tags = vec![image];
-    tags.extend(spec.tags.iter().cloned());
+async fn build_one(global: &Global, step: Step, progress: Detail) -> Result<Vec<String>, Failure> {
+    let mut tags = vec![step.image];
+    tags.extend(step.spec.tags.iter().cloned());
     let job = BuildJob {
-        spec,
+        spec: step.spec,
+        secret_files: step.secret_files,
         tags,
         annotations: BTreeMap::new(),
         push: false,
@@ -436,6 +440,11 @@ impl Step {
     /// Returns the name of the image, as the services have it.
     pub fn image(&self) -> &str {
         &self.image
+    }
+
+    /// Returns what is built.
+    pub const fn spec(&self) -> &BuildSpec {
+        &self.spec
     }
 
     /// Describes the step, for example `build shop-web for web (not in the cluster)`.

@@ -4,8 +4,12 @@ pub mod binds;
 mod deployed_builds;
 pub mod ensure_images;
 mod linked_directory;
+pub mod phases;
 pub mod plan;
+mod preflight;
+pub mod spare_copies;
 
+use clap::ValueEnum;
 use gantry_apply::shared_data;
 use gantry_auth::{resource, verb};
 use gantry_client::Client;
@@ -15,6 +19,8 @@ use gantry_proto::api::{DeleteServicesReply, DeleteServicesRequest};
 
 use self::binds::Binds;
 use self::ensure_images::{ImageArgs, Step};
+use self::phases::Phases;
+use super::build::Detail;
 use super::manifest::Manifest;
 use crate::args::Global;
 use crate::failure::Failure;
@@ -29,6 +35,16 @@ pub struct Prepared {
     pub binds: Binds,
     /// A note for each registry login, shared secret and shared config that was added to the application.
     pub logins: Vec<String>,
+    /// Whether the apply will delete the services that the application lacks, which frees their ports.
+    pub prune: bool,
+    phases: Phases,
+}
+
+/// An application whose images and files are in the cluster.
+pub struct Uploaded {
+    pub client: Client,
+    pub application: Application,
+    pub phases: Phases,
 }
 
 /// Plans the work needed for the images and bind mounts of a manifest.
@@ -40,9 +56,11 @@ pub async fn prepare(global: &Global, manifest: Manifest, image_args: ImageArgs)
         ..
     } = manifest;
     require_services(&application)?;
+    let phases = Phases::begin();
     let client = Client::open(global).await?;
     linked_directory::warn(&client, application.namespace.as_str(), &project.directory).await;
-    let known = ensure_images::localize(&client, &mut application, &mut images, image_args).await?;
+    let mut known = ensure_images::localize(&client, &mut application, &mut images, image_args).await?;
+    known.rolled_back = deployed_builds::rolled_back(&client, &application, &images, &known, image_args).await?;
     let mut steps = ensure_images::plan(&mut application, &images, &known, image_args)?;
     if deployed_builds::keep(&client, &mut application, &images, &steps, &known, image_args).await? {
         ensure_images::retain_needed(&mut steps, &application);
@@ -56,6 +74,8 @@ pub async fn prepare(global: &Global, manifest: Manifest, image_args: ImageArgs)
         steps,
         binds,
         logins,
+        prune: false,
+        phases,
     })
 }
 
@@ -70,15 +90,34 @@ pub fn require_services(application: &Application) -> Result<(), ApiError> {
 }
 
 impl Prepared {
-    /// Builds the images and uploads the project's files. The application can then be applied.
-    pub async fn upload(self, global: &Global, progress: Mode) -> Result<(Client, Application), Failure> {
-        ensure_images::run(global, &self.client, self.steps, progress).await?;
+    /// Checks the project, builds its images and uploads its files. The application can then be applied.
+    pub async fn upload(self, global: &Global, progress: Mode) -> Result<Uploaded, Failure> {
+        let mut phases = self.phases;
+        preflight::check(&self.client, &self.application, &self.steps, self.prune).await?;
+        phases.end("check");
+        ensure_images::run(global, &self.client, self.steps, build_detail(progress)).await?;
+        phases.end("build");
         self.binds.upload(&self.client, &self.application.namespace).await?;
+        phases.end("upload");
         for login in &self.logins {
             output::note(login);
         }
-        Ok((self.client, self.application))
+        Ok(Uploaded {
+            client: self.client,
+            application: self.application,
+            phases,
+        })
     }
+}
+
+/// A deployment shows every step of its builds only on request. The variable serves the commands that have no `--progress`.
+fn build_detail(progress: Mode) -> Detail {
+    let variable = std::env::var("BUILDKIT_PROGRESS").unwrap_or_default();
+    let modes = [progress, Mode::from_str(&variable, false).unwrap_or_default()];
+    modes
+        .into_iter()
+        .find(|mode| *mode != Mode::Auto)
+        .map_or(Detail::Brief, Detail::Steps)
 }
 
 /// Starts the deletion of services.
@@ -98,7 +137,7 @@ pub async fn require_node_access(client: &Client) -> Result<(), ApiError> {
     if client.is_allowed(verb::CREATE, resource::NODES_PROXY).await? {
         return Ok(());
     }
-    let reason = "requires access to nodes (create nodes/proxy)";
+    let reason = "requires access to nodes";
     let error = ApiError::denied("--volumes", reason);
     Err(error.hint("delete without --volumes, and ask an admin to remove the volumes"))
 }

@@ -10,9 +10,9 @@ use gantry_proto::api::{
 };
 use serde_json::{Value, json};
 
-use super::Prepared;
 use super::binds::Binds;
 use super::ensure_images::Step;
+use super::{Prepared, spare_copies};
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::output::{self, Table};
@@ -36,6 +36,7 @@ pub async fn preview(global: &Global, prepared: Prepared, mut request: PlanReque
     request.application = Some(application.to_proto());
     let removes_nodes = !request.without_nodes.is_empty();
     let mut reply = client.cluster().plan(&request).await?;
+    let copies = spare_copies::on_nodes(&client, &request.without_nodes).await?;
     for step in &steps {
         for (name, spec) in &application.services {
             if spec.uses_image(step.image()) {
@@ -49,7 +50,7 @@ pub async fn preview(global: &Global, prepared: Prepared, mut request: PlanReque
         "namespace": namespace, "images": steps.iter().map(Step::json).collect::<Vec<_>>(),
         "changes": changes_json(&reply.changes), "placements": placements, "bind_mounts": binds.notes,
         "headroom": reply.headroom.iter().map(headroom_json).collect::<Vec<_>>(), "node_removal": impacts_json(&reply.removal_impacts),
-        "volume_moves": moves_json(&reply.volume_moves), "moves": replica_moves_json(&reply.moves),
+        "volume_moves": moves_json(&reply.volume_moves), "moves": replica_moves_json(&reply.moves), "spare_copies": copies,
     });
     global.print(&namespace, &json, || {
         let mut text = steps_text(&steps, &binds) + &plan_text(&namespace, &reply);
@@ -58,6 +59,7 @@ pub async fn preview(global: &Global, prepared: Prepared, mut request: PlanReque
             text.push('\n');
             text.push_str(&impacts_text(&reply.removal_impacts));
             text.push_str(&moves_text(&reply.volume_moves));
+            text.push_str(&spare_copies::text(&copies));
         }
         text
     })

@@ -1,4 +1,5 @@
-//! The progress of a command: one line per service, redrawn on a terminal and otherwise printed when it changes.
+//! The progress of a command: one line per service, redrawn on a terminal. Otherwise a line is printed if it is a result or lasts,
+//! and with `--progress plain` whenever it changes.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,7 @@ use gantry_env::{Env, System};
 use gantry_model::{DurationMs, Name};
 use serde_json::json;
 
-use crate::output::progress::Mode;
+use crate::output::progress::{LastingLines, Mode};
 use crate::output::screen::Screen;
 use crate::output::{self, style};
 use crate::terminal;
@@ -57,6 +58,8 @@ pub struct Display {
     mode: Mode,
     namespace: String,
     screen: Screen,
+    /// The lines of the unfinished services, for [`Mode::Auto`].
+    lasting: LastingLines,
     began: DurationMs,
     /// The progress of each service, and the time that had elapsed when it last changed.
     shown: BTreeMap<Name, (Progress, DurationMs)>,
@@ -67,21 +70,21 @@ impl Display {
     pub fn new(mode: Mode, namespace: &str) -> Self {
         let mode = match mode {
             Mode::Auto if terminal::stderr_is_tty() => Mode::Tty,
-            Mode::Auto => Mode::Plain,
-            Mode::Tty | Mode::Plain | Mode::Rawjson | Mode::Quiet => mode,
+            Mode::Auto | Mode::Tty | Mode::Plain | Mode::Rawjson | Mode::Quiet => mode,
         };
         Self {
             mode,
             namespace: namespace.to_string(),
             screen: Screen::default(),
+            lasting: LastingLines::default(),
             began: System.monotonic(),
             shown: BTreeMap::new(),
         }
     }
 
-    /// Returns whether it must be redrawn after every [`FRAME`].
-    pub fn is_animated(&self) -> bool {
-        self.mode == Mode::Tty
+    /// Returns whether the progress must be shown again after every [`FRAME`], even if it has not changed.
+    pub fn depends_on_time(&self) -> bool {
+        self.mode == Mode::Tty || self.lasting.has_pending()
     }
 
     /// Shows the current progress. The last call must have `is_final` set.
@@ -93,7 +96,19 @@ impl Display {
                 self.shown.insert(name.clone(), (progress.clone(), elapsed));
             }
         }
-        if self.is_animated() {
+        if self.mode == Mode::Auto {
+            let working = all
+                .iter()
+                .filter(|(_, progress)| matches!(progress, Progress::Working(..)));
+            let lines = working
+                .map(|(name, progress)| self.plain_line(name, progress))
+                .collect();
+            self.lasting
+                .update(lines, elapsed)
+                .iter()
+                .for_each(|line| output::note(line));
+        }
+        if self.mode == Mode::Tty {
             let lines = self.lines(elapsed, style::on_stderr());
             match is_final {
                 true => self.screen.draw(&lines, &[]),
@@ -103,15 +118,22 @@ impl Display {
     }
 
     fn print(&self, name: &Name, progress: &Progress) {
-        let id = format!("Service {}-{name}", self.namespace);
-        let (status, text, details) = progress.words();
         match self.mode {
-            Mode::Plain => output::note(format!(" {id} {text} {details}").trim_end()),
+            Mode::Auto if matches!(progress, Progress::Working(..)) => {}
+            Mode::Auto | Mode::Plain => output::note(&self.plain_line(name, progress)),
             Mode::Rawjson => {
+                let id = format!("Service {}-{name}", self.namespace);
+                let (status, text, details) = progress.words();
                 output::note(&json!({ "id": id, "status": status, "text": text, "details": details }).to_string());
             }
-            Mode::Auto | Mode::Tty | Mode::Quiet => {}
+            Mode::Tty | Mode::Quiet => {}
         }
+    }
+
+    fn plain_line(&self, name: &Name, progress: &Progress) -> String {
+        let (_, text, details) = progress.words();
+        let line = format!(" Service {}-{name} {text} {details}", self.namespace);
+        line.trim_end().to_string()
     }
 
     fn lines(&self, elapsed: DurationMs, colored: bool) -> Vec<String> {

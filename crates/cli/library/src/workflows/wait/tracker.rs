@@ -18,7 +18,8 @@ use super::seen::Goal;
 use super::view::View;
 use crate::failure::{self, Failure, Outcome};
 use crate::output;
-use crate::output::progress::{Mode, StatusLines};
+use crate::output::progress::{LastingLines, Mode, StatusLines};
+use crate::terminal;
 use crate::workflows::report::{Failed, Incident, with_context};
 use crate::workflows::services::awaits_promotion;
 
@@ -300,7 +301,20 @@ impl Tracker {
 /// How a wait shows its progress.
 enum Output {
     Compose(Display),
+    /// The leader's summaries, on a terminal or not at all.
     Summaries(StatusLines),
+    /// The leader's summaries, in a log.
+    LoggedSummaries(LastingLines),
+}
+
+impl Output {
+    fn depends_on_time(&self) -> bool {
+        match self {
+            Self::Compose(display) => display.depends_on_time(),
+            Self::Summaries(_) => false,
+            Self::LoggedSummaries(lasting) => lasting.has_pending(),
+        }
+    }
 }
 
 /// One wait of a tracker.
@@ -326,6 +340,8 @@ impl<'a> Wait<'a> {
     fn new(tracker: &'a mut Tracker, names: Option<&'a BTreeSet<Name>>, goal: Goal) -> Self {
         let output = if tracker.watches_replicas {
             Output::Compose(Display::new(tracker.mode, &tracker.namespace))
+        } else if tracker.mode == Mode::Auto && !terminal::stderr_is_tty() {
+            Output::LoggedSummaries(LastingLines::default())
         } else {
             let mut lines = StatusLines::live();
             lines.is_quiet = tracker.mode == Mode::Quiet;
@@ -389,16 +405,26 @@ impl<'a> Wait<'a> {
     }
 
     fn show(&mut self, verdict: Verdict) {
+        let summaries = || match self.pause.as_ref().filter(|_| verdict == Verdict::Pending) {
+            Some(pause) => Some(vec![pause.clone()]),
+            None => self.tracker.view.summaries(self.progress.keys()),
+        };
         match &mut self.output {
             // The report decides which services to mark as failed.
             Output::Compose(_) if verdict == Verdict::Failed => {}
             Output::Compose(display) => display.show(&self.progress, verdict == Verdict::Reached),
             Output::Summaries(lines) => {
-                if let Some(pause) = self.pause.as_ref().filter(|_| verdict == Verdict::Pending) {
-                    lines.show(std::slice::from_ref(pause));
-                } else if let Some(summaries) = self.tracker.view.summaries(self.progress.keys()) {
+                if let Some(summaries) = summaries() {
                     lines.show(&summaries);
                 }
+            }
+            Output::LoggedSummaries(lasting) => {
+                let Some(summaries) = summaries() else { return };
+                let due = match verdict {
+                    Verdict::Unknown | Verdict::Pending => lasting.update(summaries, System.monotonic()),
+                    Verdict::Reached | Verdict::Failed => lasting.finish(summaries),
+                };
+                due.iter().for_each(|line| output::note(line));
             }
         }
     }
@@ -494,8 +520,7 @@ impl Subject for Wait<'_> {
     }
 
     async fn changed(&mut self) -> Result<(), ApiError> {
-        let is_animated = matches!(&self.output, Output::Compose(display) if display.is_animated());
-        let depends_on_time = is_animated || !self.tracker.settling.is_empty();
+        let depends_on_time = self.output.depends_on_time() || !self.tracker.settling.is_empty();
         tokio::select! {
             changed = self.tracker.changed() => changed,
             () = sleep(FRAME.to_std()), if depends_on_time => Ok(()),

@@ -1,39 +1,116 @@
-//! Checks a manifest's external volumes and networks.
+//! Checks a manifest's external volumes, networks, configs and secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::ApiError;
-use gantry_model::spec::{Application, MountKind, ServiceSpec};
+use gantry_model::resource::ResourceKey;
+use gantry_model::spec::{Application, DataKind, MountKind, ServiceSpec};
 use gantry_state::State;
 
-/// Checks that external volumes and networks exist. Creating them implicitly would yield an empty volume or a network
+use crate::admission::versions::data;
+
+/// Maximum number of missing objects that an error names. It travels in the trailers of a response, whose size is limited.
+const LISTED_MAX: usize = 12;
+
+/// An external object that does not exist.
+struct Missing {
+    /// Such as `network yard`.
+    object: String,
+    reason: &'static str,
+    /// The command that creates the object.
+    command: String,
+}
+
+/// Checks that the external objects exist. Creating them implicitly would yield an empty volume or a network
 /// without peers, which is rarely intended.
 ///
 /// # Errors
-/// Fails if a service mounts a volume that no node has, or attaches to a network that does not exist.
+/// Fails with one error for all volumes that no node has, and all networks, configs and secrets that do not exist.
 pub(crate) fn check(state: &State, application: &Application) -> Result<(), ApiError> {
-    check_volumes(state, application)?;
-    check_networks(state, application)
+    let mut missing = missing_volumes(state, application);
+    missing.extend(missing_networks(state, application));
+    missing.extend(missing_data(state, application));
+    reject(application, &missing)
 }
 
-fn check_networks(state: &State, application: &Application) -> Result<(), ApiError> {
+/// Like [`check`], for a rollback, which finds its configs and secrets in its release.
+pub(crate) fn check_volumes_and_networks(state: &State, application: &Application) -> Result<(), ApiError> {
+    let mut missing = missing_volumes(state, application);
+    missing.extend(missing_networks(state, application));
+    reject(application, &missing)
+}
+
+fn reject(application: &Application, missing: &[Missing]) -> Result<(), ApiError> {
+    match missing {
+        [] => Ok(()),
+        [only] => {
+            let error = ApiError::not_found(only.object.as_str(), only.reason);
+            Err(error.hint(format!("create it with `{}`, or remove 'external'", only.command)))
+        }
+        several => Err(combine(application, several)),
+    }
+}
+
+fn combine(application: &Application, missing: &[Missing]) -> ApiError {
+    let listed = &missing[..missing.len().min(LISTED_MAX)];
+    let objects: Vec<&str> = listed.iter().map(|item| item.object.as_str()).collect();
+    let commands: Vec<String> = listed.iter().map(|item| format!("`{}`", item.command)).collect();
+    let more = match missing.len() - listed.len() {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    let reason = format!(
+        "{} external objects do not exist: {}{more}",
+        missing.len(),
+        objects.join(", ")
+    );
+    let error = ApiError::not_found(format!("project {}", application.namespace), reason);
+    error.hint(format!("create them with {}", commands.join(", ")))
+}
+
+fn missing_data(state: &State, application: &Application) -> Vec<Missing> {
+    let namespace = &application.namespace;
+    let mut missing = Vec::new();
+    for (kind, specs) in [
+        (DataKind::Config, &application.configs),
+        (DataKind::Secret, &application.secrets),
+    ] {
+        let external = specs.iter().filter(|(_, spec)| spec.content.is_none());
+        let names = external.map(|(key, spec)| spec.shared_name.as_ref().unwrap_or(key));
+        for name in BTreeSet::from_iter(names) {
+            let key = ResourceKey::new(kind.into(), namespace.as_str(), name.as_str());
+            if state.resource(&key).is_none() {
+                missing.push(Missing {
+                    object: key.to_string(),
+                    reason: data::REASON_MISSING,
+                    command: data::create_command(kind, namespace, name),
+                });
+            }
+        }
+    }
+    missing
+}
+
+fn missing_networks(state: &State, application: &Application) -> Vec<Missing> {
+    let mut missing = Vec::new();
     let external = application.networks.iter().filter(|(_, spec)| spec.external);
     let attachments = application
         .services
         .values()
         .flat_map(|service| service.networks.values());
-    let attached: BTreeSet<&str> = attachments.map(|attachment| attachment.network.as_str()).collect();
+    let mut attached: BTreeSet<&str> = attachments.map(|attachment| attachment.network.as_str()).collect();
     for (name, spec) in external {
         let resolved = spec.shared_name.as_ref().unwrap_or(name).as_str();
         let is_known = || state.network(resolved).is_some() || state.network_users(resolved).next().is_some();
-        if attached.contains(resolved) && resolved != gantry_model::cluster_network::POD_NETWORK && !is_known() {
-            let error = ApiError::not_found(format!("network {resolved}"), "is declared external but does not exist");
-            return Err(error.hint(format!(
-                "create it with `gantry network create {resolved}`, or remove 'external'"
-            )));
+        if attached.remove(resolved) && resolved != gantry_model::cluster_network::POD_NETWORK && !is_known() {
+            missing.push(Missing {
+                object: format!("network {resolved}"),
+                reason: "is declared external but does not exist",
+                command: format!("gantry network create {resolved}"),
+            });
         }
     }
-    Ok(())
+    missing
 }
 
 /// Returns the explicit names of the volumes that a service mounts.
@@ -62,9 +139,10 @@ impl<'a> Volumes<'a> {
     }
 }
 
-fn check_volumes(state: &State, application: &Application) -> Result<(), ApiError> {
+fn missing_volumes(state: &State, application: &Application) -> Vec<Missing> {
+    let mut missing = Vec::new();
     if application.external_volumes().next().is_none() {
-        return Ok(());
+        return missing;
     }
     let mut unchecked: BTreeSet<&str> = application.services.values().flat_map(mounted).collect();
     let mut in_use: Option<BTreeSet<&str>> = None;
@@ -75,20 +153,18 @@ fn check_volumes(state: &State, application: &Application) -> Result<(), ApiErro
             && !state.nodes().any(|node| node.facts.volumes.contains_key(resolved))
             && !in_use.get_or_insert_with(collect_in_use).contains(resolved)
         {
-            let error = ApiError::not_found(
-                format!("volume {resolved}"),
-                "is declared external but does not exist on any node",
-            );
-            return Err(error.hint(format!(
-                "create it with `gantry volume create {resolved} --node NODE`, or remove 'external'"
-            )));
+            missing.push(Missing {
+                object: format!("volume {resolved}"),
+                reason: "is declared external but does not exist on any node",
+                command: format!("gantry volume create {resolved} --node NODE"),
+            });
         }
     }
-    Ok(())
+    missing
 }
 
-/// Returns whether `problem` is the error for a missing external volume. A node reports a new volume shortly, so a retry may succeed.
+/// Returns whether `error` reports a missing external volume. A node reports a new volume shortly, so a retry may succeed.
 #[must_use]
 pub fn lacks_volume(state: &State, application: &Application, error: &ApiError) -> bool {
-    check_volumes(state, application).is_err_and(|missing| missing == *error)
+    !missing_volumes(state, application).is_empty() && check(state, application).is_err_and(|missing| missing == *error)
 }

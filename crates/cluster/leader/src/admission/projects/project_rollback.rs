@@ -288,7 +288,7 @@ fn restored_spec(
     let namespace = &target.namespace;
     let service = deployed(state, namespace, name);
     check_images(state, target, name, service)?;
-    external::check(state, &application_of(state, namespace, name, released))?;
+    external::check_volumes_and_networks(state, &application_of(state, namespace, name, released))?;
     let mut spec = released.clone();
     if let Some(service) = service {
         spec.restart_generation =

@@ -24,6 +24,9 @@ const ANNOTATION_APPLIED: &str = "gantry.applied";
 /// How long a superseded version is retained, since a write admitted earlier may still refer to it.
 const SUPERSEDED_RETENTION: DurationMs = DurationMs::secs(3_600);
 
+/// The reason of the error for an external config or secret that does not exist.
+pub(crate) const REASON_MISSING: &str = "is external and does not exist in the cluster";
+
 /// The resolved version of each config and secret of an application.
 #[derive(Debug, Default)]
 pub struct Versions(BTreeMap<(DataKind, Name), DataId>);
@@ -105,6 +108,11 @@ pub(crate) fn kind_name(kind: DataKind) -> &'static str {
     }
 }
 
+/// Returns the command that creates a config or secret.
+pub(crate) fn create_command(kind: DataKind, namespace: &Name, name: &Name) -> String {
+    format!("gantry {} create {name} FILE -n {namespace}", kind_name(kind))
+}
+
 /// Stores the content of one declaration if it is new, and returns its current version.
 pub(crate) fn resolve_one(
     builder: &mut TransactionBuilder<'_>,
@@ -124,11 +132,8 @@ pub(crate) fn resolve_one(
     builder.require_unchanged(Key::Resource(key.clone()));
     let Some(content) = &spec.content else {
         return stored.map(version).ok_or_else(|| {
-            let error = ApiError::not_found(key.to_string(), "is external and does not exist in the cluster");
-            error.hint(format!(
-                "create it with `gantry {} create {name} FILE -n {namespace}`",
-                kind_name(kind)
-            ))
+            let error = ApiError::not_found(key.to_string(), REASON_MISSING);
+            error.hint(format!("create it with `{}`", create_command(kind, namespace, name)))
         });
     };
     let resource = applied(

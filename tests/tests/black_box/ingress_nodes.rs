@@ -78,6 +78,8 @@ fn only_ingress_nodes_receive_tls_keys() {
 
     let _ = label("h2", "gantry.ingress=false").ok();
     until_ingress_nodes_are(&cluster, &["h3"]);
+    let last = label("h3", "gantry.ingress=false");
+    assert!(last.code == 0 && last.err.contains("no site answers"), "{last:?}");
 
     let audit = cluster.json(&["audit"]).expect("the audit log can be read");
     let mut records = audit.as_array().into_iter().flatten();

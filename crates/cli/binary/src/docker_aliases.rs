@@ -54,12 +54,19 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, Error
     if let Some(cli) = parse_fast(&words) {
         return Ok(cli);
     }
+    let at = command_at(&words);
+    let mut definition: fn() -> clap::Command = help::command;
+    // clap's own `help` command takes no options.
+    if text(words.get(at)) == "help" && matches!(text(words.get(at + 1)), "--all" | "-a") {
+        words.splice(at..at + 2, ["-h".into()]);
+        definition = help::complete_command;
+    }
     loop {
-        let matches = help::command().try_get_matches_from(&words);
+        let matches = definition().try_get_matches_from(&words);
         match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
             Err(error) => match normalize_bool_flag(&words, &error) {
                 Some(rewritten) => words = rewritten,
-                None => return Err(error),
+                None => return Err(help::suggest_equivalent(error, text(words.get(at)))),
             },
             parse => return parse,
         }
@@ -123,6 +130,8 @@ fn translate(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let [first, second] = command(&words);
     match (first.as_str(), second.as_str()) {
         (first, _) if IMAGE_COMMANDS.contains(&first) => words.insert(at, "image".into()),
+        // As in kubectl.
+        ("cordon" | "uncordon" | "drain", _) => words.insert(at, "node".into()),
         ("builder", "prune") => {
             drop(words.splice(at..at + 2, ["image".into(), "prune".into(), "--build-cache".into()]))
         }
@@ -309,6 +318,7 @@ mod tests {
             ("ps -n 3", "ps --last=3"),
             ("ps -n shop", "ps -n shop"),
             ("info", "cluster status"),
+            ("cordon h2", "node cordon h2"),
             ("logs -n shop web", "logs -n shop web"),
             ("top web -o pid,comm", "top web -- -o pid,comm"),
             ("top --node h2 web aux", "top --node h2 web -- aux"),
@@ -354,6 +364,24 @@ mod tests {
         ] {
             let words: Vec<OsString> = format!("gantry {line}").split(' ').map(OsString::from).collect();
             assert!(parse_fast(&words).is_none(), "{line}");
+        }
+    }
+
+    #[test]
+    fn words_of_kubectl_and_swarm_work_or_lead_to_their_equivalent() {
+        let parsed = |line: &str| parse(format!("gantry {line}").split(' ').map(OsString::from));
+        for (other, own) in [
+            ("node pause a", "node cordon a"),
+            ("node activate a", "node uncordon a"),
+            ("node list", "node ls"),
+            ("node remove a", "node rm a"),
+        ] {
+            let [other, own] = [other, own].map(|line| format!("{:?}", parsed(line).expect(line)));
+            assert_eq!(other, own);
+        }
+        for (line, expected) in [("describe pod web", "gantry explain"), ("help --all", "  kubeconfig ")] {
+            let printed = parsed(line).expect_err(line).to_string();
+            assert!(printed.contains(expected), "{printed}");
         }
     }
 

@@ -14,6 +14,7 @@ use crate::output::{self, Table};
 #[command(defer = true)]
 pub enum Command {
     /// List contexts
+    #[command(alias = "list")]
     Ls,
     /// Select the context for commands without --context
     Use {
@@ -21,6 +22,7 @@ pub enum Command {
         name: Name,
     },
     /// Remove a context and its private key from this machine
+    #[command(alias = "remove")]
     Rm {
         /// Context name
         name: Name,

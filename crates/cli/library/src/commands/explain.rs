@@ -3,8 +3,8 @@
 
 use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
-use gantry_client::{Client, next_message};
-use gantry_model::object::{Replica, Rollout};
+use gantry_client::{Client, Query, next_message};
+use gantry_model::object::{ConditionKind, ConditionReason, Replica, Rollout, Service, ServiceStatus};
 use gantry_model::resource::Kind;
 use gantry_model::{ApiError, ErrorCode, plural};
 use gantry_proto::Convert;
@@ -23,7 +23,7 @@ use crate::workflows::report::with_context;
 // Arguments of `gantry explain`.
 #[derive(Debug, Args)]
 pub struct ExplainArgs {
-    /// Service, SERVICE.SLOT, replica ID, node, frontend, route or URL
+    /// Project, service, SERVICE.SLOT, replica ID, node, frontend, route or URL
     #[arg(add = ArgValueCompleter::new(complete::replicas))]
     object: String,
     /// Show for each node whether the pending replica (or one more) fits, and if not, why
@@ -61,10 +61,9 @@ pub async fn run(global: &Global, args: &ExplainArgs) -> Outcome {
         nodes: args.nodes,
         ..ExplainRequest::default()
     };
-    let reply = client.cluster().explain(&request).await;
-    let reply = match reply {
-        Err(error) if error.code == ErrorCode::NotFound => explain_endpoints(&client, &request).await.ok_or(error)?,
-        reply => reply?,
+    let reply = match client.cluster().explain(&request).await {
+        Ok(reply) => reply,
+        Err(error) => explain_other(&client, &request, error).await?,
     };
     let replicas = Vec::<Replica>::from_proto(reply.replicas.clone()).map_err(ApiError::from)?;
     let mut json = json!({
@@ -170,6 +169,90 @@ async fn last_logs(client: &Client, request: &ExplainRequest) -> String {
     match culprit.filter(|culprit| culprit.has_run() && is_suspect(culprit)) {
         Some(culprit) => excerpt::read(client, &culprit).await.text,
         None => String::new(),
+    }
+}
+
+/// Explains the objects that the server does not, after it has answered with `error`.
+async fn explain_other(client: &Client, request: &ExplainRequest, error: ApiError) -> Result<ExplainReply, ApiError> {
+    // A user with roles in several namespaces may not search all of them for a service, and can still name a project.
+    if matches!(error.code, ErrorCode::NotFound | ErrorCode::Denied)
+        && let Some(reply) = explain_project(client, request).await
+    {
+        if request.nodes {
+            let error = ApiError::invalid(reply.object, "--nodes applies to one service or replica");
+            return Err(error.hint(format!("name it as {}/SERVICE", request.object)));
+        }
+        return Ok(reply);
+    }
+    match error.code == ErrorCode::NotFound {
+        true => explain_endpoints(client, request).await.ok_or(error),
+        false => Err(error),
+    }
+}
+
+/// Explains the project that the request names, with a line per service. Returns `None` unless the caller can list some.
+async fn explain_project(client: &Client, request: &ExplainRequest) -> Option<ExplainReply> {
+    let project = request.object.as_str();
+    if project.is_empty() || !["", project].contains(&request.namespace.as_str()) {
+        return None;
+    }
+    let mut services: Vec<(Service, Option<ServiceStatus>)> = client.list(&Query::namespace(project)).await.ok()?;
+    // The runs of cron jobs and of one-off commands are history.
+    services.retain(|(service, _)| service.owner.is_none() && !service.spec.is_one_off());
+    services.sort_by_cached_key(|(service, status)| (attention(status.as_ref()), service.name.clone()));
+    let (first, _) = services.first()?;
+    let unwell = services
+        .iter()
+        .filter(|(_, status)| attention(status.as_ref()) != Attention::None);
+    let total = plural(services.len(), "service");
+    let (summary, hint) = match unwell.count() {
+        0 => (format!("{total} in the desired state"), String::new()),
+        count => (
+            format!("{count} of {total} not in the desired state"),
+            format!("run `gantry explain {project}/{}`", first.name),
+        ),
+    };
+    let line = |(service, status): &(Service, Option<ServiceStatus>)| match status {
+        Some(status) => format!("{}: {}", service.name, status.summary),
+        None => format!("{}: no status yet", service.name),
+    };
+    Some(ExplainReply {
+        object: format!("project {project}"),
+        reasons: services.iter().map(line).collect(),
+        summary,
+        hint,
+        ..ExplainReply::default()
+    })
+}
+
+/// Why a service needs the user's attention. The likely cause of a project's trouble sorts first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Attention {
+    Failing,
+    Pending,
+    WaitsForAnother,
+    None,
+}
+
+fn attention(status: Option<&ServiceStatus>) -> Attention {
+    let Some(status) = status else {
+        return Attention::Pending;
+    };
+    let reason = status
+        .condition(ConditionKind::Converged)
+        .map(|converged| converged.reason);
+    let holds = |kind| status.condition(kind).is_some_and(|condition| condition.holds);
+    if matches!(
+        reason,
+        Some(ConditionReason::WaitingForDependency | ConditionReason::DependencyFailed)
+    ) {
+        Attention::WaitsForAnother
+    } else if holds(ConditionKind::Failed) || holds(ConditionKind::Degraded) {
+        Attention::Failing
+    } else if status.is_converged() {
+        Attention::None
+    } else {
+        Attention::Pending
     }
 }
 

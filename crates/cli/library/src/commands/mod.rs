@@ -146,7 +146,7 @@ pub enum Command {
     PortForward(port_forward::PortForwardArgs),
     /// Show cluster events and this machine's container and image events
     Events(events::EventsArgs),
-    /// Explain the status or placement of a service or replica, or the routing of a URL
+    /// Explain the status of a project, service, replica, node or URL
     Explain(explain::ExplainArgs),
     /// Build an image from a Dockerfile
     Build(Box<build::BuildArgs>),

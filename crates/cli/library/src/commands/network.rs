@@ -27,6 +27,7 @@ use crate::workflows::networks::{self, Network, docker, fetch_details, is_unused
 #[command(defer = true)]
 pub enum Command {
     /// List networks
+    #[command(alias = "list")]
     Ls(ListArgs),
     /// Create a network for standalone containers
     Create(CreateArgs),
@@ -37,6 +38,7 @@ pub enum Command {
     /// Display detailed information on one or more networks
     Inspect(InspectArgs),
     /// Remove one or more unused networks
+    #[command(alias = "remove")]
     Rm(NamesArgs),
     /// Remove all unused user-defined networks
     Prune(PruneArgs),

@@ -34,8 +34,10 @@ pub enum Command {
     /// Export an image's filesystem as a tar archive
     Export(ExportArgs),
     /// List images
+    #[command(alias = "list")]
     Ls(list::ListArgs),
     /// Remove one or more images that no service uses
+    #[command(alias = "remove")]
     Rm(RemoveArgs),
     /// Download images from a registry
     Pull(transfer::PullArgs),

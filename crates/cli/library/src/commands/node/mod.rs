@@ -10,10 +10,8 @@ use clap::{Args, Subcommand};
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::Client;
 use gantry_env::{Env, System};
-use gantry_model::object::{
-    Availability, IngressNodes, LABEL_INGRESS, LABEL_RESERVED_FOR, Node, NodeCondition, NodeStatus,
-};
-use gantry_model::{ApiError, Name, Timestamp};
+use gantry_model::object::{Availability, LABEL_INGRESS, LABEL_RESERVED_FOR, Node, NodeCondition, NodeStatus};
+use gantry_model::{ApiError, ErrorCode, Name, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::change_server_request::Action;
 use gantry_proto::api::{ChangeServerRequest, RemoveNodeRequest, ServerStatus, UpdateNodeRequest};
@@ -25,6 +23,7 @@ use crate::failure::Outcome;
 use crate::output::{self, InspectedObject, Table, age};
 use crate::value_error::ValueError;
 use crate::workflows::deploy::plan;
+use crate::workflows::ingress_nodes::IngressView;
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -34,6 +33,7 @@ pub enum Command {
     /// Print cloud-init user data with which a new machine joins the cluster
     CloudInit(cloud_init::CloudInitArgs),
     /// List nodes
+    #[command(alias = "list")]
     Ls,
     /// List the machine pools and their machines
     Machines,
@@ -43,15 +43,18 @@ pub enum Command {
     Update(UpdateArgs),
     /// Mark nodes unschedulable and move their replicas and volumes away
     Drain(DrainArgs),
-    /// Mark nodes schedulable
-    Activate(NodeArgs),
     /// Mark nodes unschedulable, leaving their replicas running
-    Pause(NodeArgs),
+    #[command(alias = "pause")]
+    Cordon(NodeArgs),
+    /// Mark cordoned or drained nodes schedulable
+    #[command(alias = "activate")]
+    Uncordon(NodeArgs),
     /// Promote the server on each node to voter
     Promote(NodeArgs),
     /// Demote the server on each node to learner
     Demote(NodeArgs),
     /// Remove nodes that are down and reschedule their replicas
+    #[command(alias = "remove")]
     Rm(RemoveArgs),
 }
 
@@ -90,7 +93,7 @@ pub struct UpdateArgs {
     /// End the reservation for a namespace; without any, the node is open to all
     #[arg(long, value_name = "NAMESPACE", value_delimiter = ',')]
     reserve_rm: Vec<Name>,
-    /// Availability of the node
+    /// Availability of the node, as in Swarm (`pause` cordons it)
     #[arg(long, value_name = "active|pause|drain", value_parser = availability())]
     availability: Option<Availability>,
 }
@@ -143,7 +146,8 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
         Command::Update(args) => edit(&client, args).await,
         Command::Drain(args) => {
             warn_of_last_ingress_node(&client, &args.nodes.nodes).await;
-            for note in plan::drain_notes(&client, &args.nodes.nodes, args.keep_volumes).await? {
+            let notes = plan::drain_notes(&client, &args.nodes.nodes, args.keep_volumes).await;
+            for note in notes.map_err(with_drain_hint)? {
                 output::note(&note);
             }
             for node in &args.nodes.nodes {
@@ -153,11 +157,19 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
             }
             drain::wait(&client, &args.wait, &args.nodes.nodes).await
         }
-        Command::Activate(args) => set_availability(&client, &args, Availability::Active).await,
-        Command::Pause(args) => set_availability(&client, &args, Availability::Pause).await,
+        Command::Cordon(args) => set_availability(&client, &args, Availability::Pause).await,
+        Command::Uncordon(args) => set_availability(&client, &args, Availability::Active).await,
         Command::Promote(args) => change_servers(&client, &args, Action::Promote).await,
         Command::Demote(args) => change_servers(&client, &args, Action::Demote).await,
         Command::Rm(args) => remove(&client, &args).await,
+    }
+}
+
+/// Replaces the hint of a denial. The server suggests a namespace, but a drain concerns all of them.
+fn with_drain_hint(error: ApiError) -> ApiError {
+    match error.code == ErrorCode::Denied {
+        true => error.hint("ask a cluster admin to drain the node"),
+        false => error,
     }
 }
 
@@ -190,7 +202,7 @@ fn table(nodes: Vec<Node>, now: Timestamp) -> Table {
             node.id.to_string(),
             node.name.clone(),
             format!("{} {}{conditions}", node.status, age::since(now, node.status_since)),
-            format!("{}{}", node.availability, reservation(&node)),
+            format!("{}{}", node.availability.label(), reservation(&node)),
             node.address.clone(),
             node.facts.cpu.to_string(),
             node.facts.memory.to_string(),
@@ -273,11 +285,18 @@ async fn edit(client: &Client, args: UpdateArgs) -> Outcome {
             .map(|name| format!("{LABEL_RESERVED_FOR}{name}=true")),
     );
     labels.extend(args.reserve_rm.iter().map(|name| format!("{LABEL_RESERVED_FOR}{name}")));
+    let ingress = match labels.iter().any(|label| label.starts_with(LABEL_INGRESS)) {
+        true => IngressView::read(client).await,
+        false => None,
+    };
     let request = UpdateNodeRequest {
         labels,
         ..request(&args.node, args.availability)
     };
     update(client, request).await?;
+    if let Some(before) = ingress {
+        before.warn_of_changes(client).await;
+    }
     if !args.reserve_add.is_empty() {
         // The reservation is stored, so a failure to get the status does not fail the command.
         let servers = client.status().await.unwrap_or_default().servers;
@@ -313,7 +332,7 @@ async fn update(client: &Client, request: UpdateNodeRequest) -> Outcome {
     let result = match node.availability {
         _ if request.availability.is_none() => "updated",
         Availability::Active => "is active",
-        Availability::Pause => "is paused",
+        Availability::Pause => "is cordoned",
         Availability::Drain => "is draining",
     };
     output::emit(&format!("node {} {result}\n", node.name))?;
@@ -395,17 +414,13 @@ async fn server_on(client: &Client, node: &Node) -> Result<String, ApiError> {
 
 /// Warns if all other ready nodes are excluded from the ingress. The command itself reports a node that cannot be read.
 async fn warn_of_last_ingress_node(client: &Client, leaving: &[String]) {
-    let mut others = client.nodes().await.unwrap_or_default();
-    let mut runs_ingress = false;
+    let mut ids = Vec::new();
     for name in leaving {
         let Ok(node) = client.node(name).await else { return };
-        runs_ingress |= IngressNodes::Auto.includes(&node);
-        others.retain(|other| other.id != node.id && other.status == NodeStatus::Ready);
+        ids.push(node.id);
     }
-    if runs_ingress && !others.is_empty() && !others.iter().any(|other| IngressNodes::Auto.includes(other)) {
-        output::note(&format!(
-            "warning: no other ready node runs the ingress; include one with `gantry node update NODE --label-add {LABEL_INGRESS}=true`"
-        ));
+    if let Some(view) = IngressView::read(client).await {
+        view.warn_of_leaving(&ids);
     }
 }
 

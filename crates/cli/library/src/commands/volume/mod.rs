@@ -28,6 +28,7 @@ use crate::workflows::volumes::{RECOVERY_NOTE, fetch_details, note_unverified};
 #[command(defer = true)]
 pub enum Command {
     /// List the volumes of all nodes
+    #[command(alias = "list")]
     Ls(list::ListArgs),
     /// Create a volume
     Create(CreateArgs),
@@ -46,6 +47,7 @@ pub enum Command {
     /// List the copies of a volume, or choose the one that its replicas continue with
     Adopt(recover::AdoptArgs),
     /// Delete one or more volumes; they can be recovered for 24 hours
+    #[command(alias = "remove")]
     Rm(RemoveArgs),
     /// Recover one or more deleted volumes
     Undelete(recover::UndeleteArgs),

@@ -371,6 +371,7 @@ impl Worker {
             self.step(Event::StopTimeout(grace));
         }
         in_place::settings(item).into_iter().for_each(|event| self.step(event));
+        self.follow_restart_policy(item);
         self.follow_template_changes(item);
         self.watch_projections();
         self.step(Event::Desired(item.desired));

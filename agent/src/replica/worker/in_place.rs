@@ -1,11 +1,12 @@
-//! Changes of a running replica: new sizes of its containers, and ephemeral containers.
+//! Changes of a running replica: its restart policy, new sizes of its containers, and ephemeral containers.
 //!
 //! **Invariant:** the record's spec has the granted sizes, so a start uses them. The machine has those that are in effect.
 //! **Invariant:** no lower memory limit is in effect while volumes in memory hold more, since quotas count these limits.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use gantry_lifecycle::{Action, Attempt, ContainerEvent, Event, Member, MemberEvent, Role, Size, Stage};
+use gantry_lifecycle::{Action, Attempt, ContainerEvent, Event, Member, MemberEvent, Policy, Role, Size, Stage};
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::spec::{Container, Resources};
 use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu, ReplicaId};
@@ -30,6 +31,19 @@ pub(super) enum ResizeError {
 }
 
 impl Worker {
+    /// Takes over the restart policy that a change of scaling implies, which replaces no replica.
+    pub(super) fn follow_restart_policy(&mut self, item: &ReplicaAssignment) {
+        if self.record.item.spec.restart == item.spec.restart {
+            return;
+        }
+        let spec = Arc::make_mut(&mut self.record.item.spec);
+        spec.restart.clone_from(&item.spec.restart);
+        let members = Policy::of(spec, BTreeSet::new()).members;
+        let policies = members.into_iter().map(|member| member.policy.restart);
+        self.step(Event::RestartPolicies(policies.collect()));
+        self.queue.push_back(Action::Save);
+    }
+
     /// Takes over the sizes and the new ephemeral containers of an assignment.
     pub(super) fn follow_template_changes(&mut self, item: &ReplicaAssignment) {
         let Some(pod) = item.pod.as_ref().filter(|_| self.is_live()) else {

@@ -296,6 +296,11 @@ impl Machine {
             }
             Event::Desired(desired) => self.desire(desired),
             Event::DrainTimeout(timeout) => self.policy.drain_timeout = timeout,
+            Event::RestartPolicies(policies) => {
+                for (member, restart) in self.policy.members.iter_mut().zip(policies) {
+                    member.policy.restart = restart;
+                }
+            }
             Event::StopTimeout(grace) => return self.on_stop_timeout(grace, now),
             Event::Deadline(deadline) => self.deadline = deadline,
             Event::ClosedGates(gates) => self.closed_gates = gates,

@@ -11,7 +11,7 @@ use gantry_model::assignment::{Assignment, AssignmentKey, Endpoint, FrontendAssi
 use gantry_model::id_map::{IdHasher, mix};
 use gantry_model::object::Replica;
 use gantry_model::phase::Desired;
-use gantry_model::spec::ServiceSpec;
+use gantry_model::spec::{RestartCondition, ServiceSpec};
 use gantry_model::{DurationMs, ServiceId, SmallMap};
 use gantry_state::State;
 
@@ -60,7 +60,9 @@ pub fn settings_mark(spec: &ServiceSpec) -> u64 {
         spec.images().for_each(|image| image.hash(&mut hasher));
         hasher.finish()
     });
-    u64::from(spec.needs_replica_metrics()) << 7 | deadline.wrapping_add(images.unwrap_or(0)) << 40
+    // Within a revision, the restart policy changes only between the two defaults that follow from how a service scales.
+    let stays_down = u64::from(spec.restart.condition == RestartCondition::None) << 63;
+    (u64::from(spec.needs_replica_metrics()) << 7 | deadline.wrapping_add(images.unwrap_or(0)) << 40) ^ stays_down
 }
 
 /// Returns the bits of a replica's hash that change with a pod's CA certificates. [`replica_mark`] leaves them zero.

@@ -547,7 +547,8 @@ fn note_node_access(state: &State, change: &Change, fanout: &mut ChangeFanout) {
     }
 }
 
-/// Resends the replicas of a service whose agents must start or stop measuring them, or get a new deadline or stop timeout.
+/// Resends the replicas of a service whose agents must start or stop measuring them, or get a new deadline, stop timeout or restart
+/// policy.
 fn note_replica_settings(state: &State, id: ServiceId, change: &Change, fanout: &mut ChangeFanout) {
     if service_in(&change.before)
         .zip(service_in(&change.after))

@@ -1,7 +1,7 @@
 //! Input events and output actions of a replica's state machine.
 
 use gantry_model::phase::{Desired, Observed, StateReason};
-use gantry_model::spec::Resources;
+use gantry_model::spec::{Resources, RestartPolicy};
 use gantry_model::{DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +17,8 @@ pub enum Event {
     Desired(Desired),
     /// Replaces the limit of the drain that follows.
     DrainTimeout(DurationMs),
+    /// Replaces the restart policies of the containers, in their order, for the exits that follow.
+    RestartPolicies(Vec<RestartPolicy>),
     /// Replaces the grace period for the stop that follows, and limits its drain. Zero also cuts short a stop in progress.
     StopTimeout(DurationMs),
     /// Sets how long after its first [`Event::Desired`] the replica drains, stops and fails.

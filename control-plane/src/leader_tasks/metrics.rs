@@ -34,6 +34,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(7);
 /// The consecutive failures at which an event is recorded. Fewer are normal while the source starts.
 const FAILURES_REPORTED: u32 = 3;
 
+/// The consecutive readings after which earlier failures are forgotten: about five minutes.
+const READINGS_STABLE: u32 = 150;
+
 /// Starts a reader for each service that has a metric.
 #[derive(Default)]
 pub struct ReadMetrics {
@@ -83,7 +86,7 @@ fn target_of(service: &Service) -> Option<&MetricTarget> {
 /// Reads the metric of a service for as long as it has one.
 async fn follow(activation: Activation, id: ServiceId) {
     let Activation { context, term, .. } = &activation;
-    let mut failures = 0_u32;
+    let mut readings = Readings::default();
     loop {
         let state = context.raft.shared_state();
         let Some((service, target)) = state
@@ -95,20 +98,46 @@ async fn follow(activation: Activation, id: ServiceId) {
         let reading = read(context, &state, service, target).await;
         let value = reading.as_ref().ok().copied();
         term.report_metrics(vec![MetricSample::Metric { service: id, value }]);
-        let before = std::mem::replace(&mut failures, 0);
-        match reading {
-            Ok(_) if before >= FAILURES_REPORTED => record(context, service, "read its metric again").await,
-            Ok(_) => {}
-            Err(error) => {
-                failures = before.saturating_add(1);
-                if failures == FAILURES_REPORTED {
-                    let message = format!("failed to read its metric, so no replica is removed: {error}");
-                    record(context, service, &message).await;
-                }
-            }
+        let message = match reading {
+            Ok(_) => readings.succeeded().map(str::to_string),
+            Err(error) => readings.failed().map(|message| format!("{message}: {error}")),
+        };
+        if let Some(message) = message {
+            record(context, service, &message).await;
         }
         drop(state);
         tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// Decides which readings of one metric are worth an event. Each method returns the message, if there is one.
+#[derive(Default)]
+struct Readings {
+    consecutive_failures: u32,
+    consecutive_successes: u32,
+    /// The runs of failures since the source was last stable. Each restarts the wait before a scale-in, however short it is.
+    interruptions: u32,
+}
+
+impl Readings {
+    fn succeeded(&mut self) -> Option<&'static str> {
+        self.consecutive_successes = self.consecutive_successes.saturating_add(1);
+        if self.consecutive_successes >= READINGS_STABLE {
+            self.interruptions = 0;
+        }
+        (std::mem::take(&mut self.consecutive_failures) >= FAILURES_REPORTED).then_some("read its metric again")
+    }
+
+    fn failed(&mut self) -> Option<&'static str> {
+        self.consecutive_successes = 0;
+        self.consecutive_failures = self.consecutive_failures.saturating_add(1);
+        if self.consecutive_failures > 1 {
+            let is_lasting = self.consecutive_failures == FAILURES_REPORTED;
+            return is_lasting.then_some("failed to read its metric, so no replica is removed");
+        }
+        self.interruptions = self.interruptions.saturating_add(1);
+        let is_recurring = self.interruptions == FAILURES_REPORTED;
+        is_recurring.then_some("repeatedly fails to read its metric, and each failure delays the removal of replicas")
     }
 }
 
@@ -161,5 +190,24 @@ async fn record(context: &Context, service: &Service, message: &str) {
     let step = |_: &State| Transaction::new(context.env.now(), vec![Op::Record(event.clone())]);
     if let Err(error) = context.commit_step(step).await {
         tracing::debug!(%error, "failed to record the state of a metric");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scattered_failures_are_reported_once_until_the_source_is_stable() {
+        let mut readings = Readings::default();
+        let mut events = |successes: u32| {
+            let mut count = 0;
+            for _ in 0..10 {
+                count += usize::from(readings.failed().is_some());
+                assert!((0..successes).all(|_| readings.succeeded().is_none()));
+            }
+            count
+        };
+        assert_eq!([events(7), events(READINGS_STABLE), events(7)], [1, 0, 1]);
     }
 }

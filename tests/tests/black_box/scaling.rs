@@ -554,6 +554,44 @@ fn a_queue_wakes_and_scales_its_worker_and_a_failing_source_removes_nothing() {
     assert_eq!(ids(cluster.until_ready("worker", 3)), workers);
     set_length("0");
     until_asleep(cluster, "worker");
+
+    // The new revision never becomes ready, so the old one still takes the jobs.
+    let serving = cluster.until_ready("queue", 1).remove(0);
+    let stuck = by_http.replace(
+        "expose: [80]",
+        "expose: [80]\n    healthcheck: { test: 'false', start_period: 10m }",
+    );
+    let _ = cluster
+        .gantry(&[
+            "apply",
+            "-f",
+            &cluster.manifest("stuck.yaml", &format!("{BASE}{stuck}")),
+        ])
+        .ok();
+    let id = serving["id"].as_str().expect("an id");
+    let _ = cluster
+        .gantry(&["exec", id, "--", "sh", "-c", "echo 1 >/www/length"])
+        .ok();
+    let _ = cluster.until_ready("worker", 1);
+}
+
+#[test]
+fn a_running_replica_gets_the_restart_policy_that_scaling_implies() {
+    let services = "  worker:
+    image: busybox:v1
+    stop_grace_period: 0s
+    command: [sh, -c, 'until rm /tmp/crash; do sleep 0.1; done 2>/dev/null; exit 1']
+";
+    let cluster = &start(1, 1, services);
+    let first = cluster.until_ready("worker", 1).remove(0);
+    let _ = apply(cluster, &format!("{BASE}{services}    deploy: {{ replicas: 2 }}\n")).ok();
+    let _ = cluster.gantry(&["exec", "worker.1", "--", "sh", "-c", "mkdir -p /tmp; touch /tmp/crash"]);
+    until("the first replica has restarted", || {
+        let replicas = cluster.json(&["ps", "-a"])?;
+        let mut all = replicas.as_array().into_iter().flatten();
+        let has_restarted = all.any(|replica| replica["id"] == first["id"] && replica["observed"]["restarts"] == 1);
+        has_restarted.then_some(()).ok_or(replicas.to_string())
+    });
 }
 
 #[test]

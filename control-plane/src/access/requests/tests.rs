@@ -92,6 +92,27 @@ fn an_application_needs_to_read_the_secrets_that_it_can_mount() {
 }
 
 #[test]
+fn the_command_of_a_metric_needs_the_permission_for_exec() {
+    let metric = MetricTarget {
+        service: Name::new("queue").expect("valid name"),
+        action: ProbeAction::Exec(vec!["true".to_string()]),
+        per_replica: 1000,
+    };
+    let mut worker = api::ServiceSpec::default();
+    worker.autoscale.get_or_insert_default().metric = Some(metric.to_proto());
+    let request = api::ApplyRequest {
+        application: Some(api::Application {
+            namespace: "a".to_string(),
+            services: [("worker".to_string(), worker)].into(),
+            ..api::Application::default()
+        }),
+        ..api::ApplyRequest::default()
+    };
+    let needed = needs(apply, &request).expect("valid");
+    assert!(needed.ends_with("create replicas/exec in namespace a"), "{needed}");
+}
+
+#[test]
 fn a_certificate_needs_permissions_on_secrets() {
     let name = Name::new("web").expect("valid name");
     let tls = |acme: Option<Acme>| IngressTls {

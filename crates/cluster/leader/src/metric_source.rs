@@ -6,7 +6,7 @@ use gantry_model::Name;
 use gantry_model::object::{Replica, Service};
 use gantry_state::State;
 
-use crate::admission::policy::has_host_access;
+use crate::admission::policy::{has_host_access, replica_has_host_access};
 
 /// Why a metric cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -29,19 +29,20 @@ pub enum NoMetricSource {
 pub fn metric_source<'a>(state: &'a State, service: &Service, source: &Name) -> Result<&'a Replica, NoMetricSource> {
     let found = state.service_named(&service.namespace, source);
     let found = found.ok_or_else(|| NoMetricSource::Missing(source.clone()))?;
-    if has_host_access(state, found) && !has_host_access(state, service) {
+    let is_privileged = has_host_access(state, service);
+    if has_host_access(state, found) && !is_privileged {
         return Err(NoMetricSource::HostAccess(source.clone()));
     }
     let primary = state
         .primary(found)
         .map(|primary| primary.member().map(|member| member.id));
-    // The check of the access above covers only the current revision.
+    // A replica of an earlier revision may be the only one that serves, as while an update is stuck.
     let usable = state.replicas_of(found.id).filter(|replica| {
-        replica.revision == found.revision
-            && replica.is_endpoint()
+        replica.is_endpoint()
+            && (is_privileged || !replica_has_host_access(state, replica))
             && replica.node.is_some_and(|node| state.is_ready(node))
             && primary.is_none_or(|primary| primary == Some(replica.id))
     });
-    let replica = usable.min_by_key(|replica| replica.slot);
+    let replica = usable.min_by_key(|replica| (replica.slot, replica.revision));
     replica.ok_or_else(|| NoMetricSource::NotReady(source.clone()))
 }

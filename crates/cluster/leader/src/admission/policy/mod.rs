@@ -329,6 +329,12 @@ pub(crate) fn has_host_access(state: &State, service: &Service) -> bool {
     level::host_access_of(state, &service.namespace, &service.spec).is_some()
 }
 
+/// Returns whether a replica has such settings, or its revision is unknown.
+pub(crate) fn replica_has_host_access(state: &State, replica: &Replica) -> bool {
+    let spec = state.extended_spec(replica);
+    spec.is_none_or(|spec| level::host_access_of(state, &replica.namespace, &spec).is_some())
+}
+
 /// Sorts the operations that a check applies to by their namespaces.
 fn writes_by_namespace<'a>(state: &'a State, ops: &'a [Op]) -> BTreeMap<&'a Name, Writes<'a>> {
     let mut all: BTreeMap<&Name, Writes<'_>> = BTreeMap::new();

@@ -62,9 +62,15 @@ pub struct NamespaceStart {
 impl NamespaceStart {
     /// Removes the chunks of the predecessor's replicas from all that those replicas have.
     fn exclude_earlier(&self, chunks: &mut Vec<Chunk>) {
-        let early = chunks.iter().filter(|chunk| *chunk.times_ns.start() < self.since_ns);
-        let earlier = &BTreeSet::from_iter(early.map(|chunk| chunk.source.replica)) - &self.running;
-        chunks.retain(|chunk| !earlier.contains(&chunk.source.replica));
+        // A file that is empty or begins with damage has the start 0, which proves nothing about its replica.
+        let early = chunks
+            .iter()
+            .filter(|chunk| (1..self.since_ns).contains(chunk.times_ns.start()));
+        let earlier = BTreeSet::from_iter(early.map(|chunk| chunk.source.replica));
+        chunks.retain(|chunk| {
+            let replica = &chunk.source.replica;
+            self.running.contains(replica) || (!earlier.contains(replica) && *chunk.times_ns.start() >= self.since_ns)
+        });
     }
 }
 

@@ -285,7 +285,8 @@ fn a_purge_and_the_start_of_a_namespace_hide_only_their_own() {
     Node::write(&running, ".1", [3]);
     Node::write(&running, "", [4]);
     let later = node.start("shop");
-    Node::write(&later, "", [11]);
+    Node::write(&later, ".1", [11]);
+    Node::write(&later, "", []);
     let start = NamespaceStart {
         since_ns: ns(10),
         running: [running.source.replica].into(),

@@ -144,7 +144,7 @@ fn follow(guide: &str, agents: usize, images: &[(&str, &str)]) {
                 let output = run_script(&cluster, &project, code);
                 assert_eq!(output.code, 0, "{guide}:\n{code}\n{}\n{}", output.out, output.err);
             }
-            "sh no-run" | "yaml kubernetes" | "json" | "" => {}
+            "sh no-run" | "yaml kubernetes" | "yaml fragment" | "json" | "" => {}
             _ => panic!("{guide}: unknown block tag '{tag}'"),
         }
     }

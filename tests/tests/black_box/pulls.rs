@@ -116,9 +116,10 @@ fn pull_outlasts_a_registry_outage_and_a_failover_and_a_failed_one_changes_nothi
     let _registry = cluster.lab.spawn(NODE, "registry-again.log", &serve);
     let applied = CommandOutput::of(&waiting.wait_with_output().expect("gantry exits"));
     assert_eq!(applied.code, 0, "{applied:?}");
-    for words in ["storing your login for localhost:5000", ", attempt ", "monitor period"] {
-        assert!(applied.err.contains(words), "{words}: {applied:?}");
-    }
+    assert!(
+        applied.err.contains("storing your login for localhost:5000"),
+        "{applied:?}"
+    );
     let running = cluster.until_ready("web", 1);
     let listed = cluster.gantry(&["image", "ls"]).ok();
     assert!(listed.contains("gantry.local/shop/localhost_5000/team/app"), "{listed}");

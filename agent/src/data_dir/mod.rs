@@ -29,7 +29,7 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -75,8 +75,8 @@ pub struct Disk {
     services: Mutex<BTreeMap<ReplicaId, (Name, Name)>>,
     pub(crate) probe: WriteProbe,
     pub(crate) history: History,
-    /// Whether the cluster has reached the version whose agents know the history. An older one would never delete it.
-    may_write_history: AtomicBool,
+    /// The oldest cluster version that the next agent of this directory may have.
+    oldest_version: AtomicU32,
     _lock: Flock<File>,
 }
 
@@ -176,9 +176,7 @@ impl Disk {
             services: Mutex::default(),
             probe: WriteProbe::new(data_dir),
             history: History::new(data_dir.join("history")),
-            may_write_history: recorded
-                .is_some_and(|recorded| recorded.min >= ClusterVersion::HISTORY)
-                .into(),
+            oldest_version: recorded.unwrap_or(versions).min.0.into(),
             _lock: lock,
         };
         let replicas = disk.data_dir.join("replicas");
@@ -201,13 +199,18 @@ impl Disk {
             let narrowed = VersionRange { min, ..recorded };
             write_atomic(&path, format!("{narrowed}\n").as_bytes(), WriteOptions::PRIVATE)?;
         }
-        self.may_write_history.fetch_or(min >= ClusterVersion::HISTORY, Relaxed);
+        self.oldest_version.fetch_max(min.0, Relaxed);
         Ok(())
     }
 
-    /// Returns whether files may be added to the history.
+    /// Returns whether files may have the formats of `version`, because no older agent can open the directory any more.
+    pub(crate) fn has_version(&self, version: ClusterVersion) -> bool {
+        self.oldest_version.load(Relaxed) >= version.0
+    }
+
+    /// Returns whether files may be added to the history. An older agent would never delete them.
     pub(crate) fn may_write_history(&self) -> bool {
-        self.may_write_history.load(Relaxed)
+        self.has_version(ClusterVersion::HISTORY)
     }
 
     /// Returns the log directory of one of a replica's containers.

@@ -46,6 +46,7 @@ use gantry_model::phase::Health;
 use gantry_model::spec::{
     ContainerSpec, Mount, MountKind, NamespaceMode, PortMode, PortSpec, Protocol, RestartCondition,
 };
+use gantry_model::version::ClusterVersion;
 use gantry_model::{ApiError, Digest, ErrorCode, ReplicaId, signal};
 use gantry_rpc::task::JoinSetExt;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -246,6 +247,7 @@ impl Engine {
 
     async fn register(&self, spec: RunSpec, image: ReadyImage) -> Result<(ReplicaId, ContainerHandle), ApiError> {
         let mut spec = validate_spec(spec, &image)?;
+        self.check_cluster_version(&spec)?;
         links::resolve(&self.context, &mut spec).map_err(invalid_reference)?;
         if let NetworkMode::Own(networks) = &mut spec.network {
             for joined in networks {
@@ -277,6 +279,19 @@ impl Engine {
             .journal
             .emit_container(&record, "create", Attributes::new());
         Ok((id, self.spawn(record, Some(image), false).await))
+    }
+
+    /// Refuses a container that an agent of 0.1.0 would start without its mounts, as long as the node can go back to that release.
+    fn check_cluster_version(&self, spec: &RunSpec) -> Result<(), ApiError> {
+        let required = ClusterVersion::STANDALONE_IMAGE_MOUNTS;
+        match spec.container.image_mounts.first() {
+            Some(mount) if !self.context.shared.disk.has_version(required) => {
+                let reason = format!("a standalone container can mount an image from cluster version {required}");
+                Err(ApiError::invalid(format!("mount {}", mount.target), reason)
+                    .hint("finish the upgrade; `gantry cluster status` shows how"))
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Resolves `volumes_from` into mounts of the container's own spec. As in Docker, they replace its anonymous volumes.

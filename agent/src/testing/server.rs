@@ -101,6 +101,8 @@ pub(crate) struct State {
     pub(crate) sessions: u32,
     /// All messages from agents, each with its session number.
     pub(crate) received: Vec<(u32, agent_message::Message)>,
+    /// The cluster version of new sessions. A server of 0.1.0 sends 0.
+    pub(crate) cluster_version: u32,
     /// If set, sessions are declared to be relayed to this leader.
     pub(crate) relays_to: Option<String>,
     /// The agents returned as holders of any image.
@@ -237,7 +239,9 @@ impl Session for Server {
         gantry_rpc::require(&request, &[Role::Agent])?;
         let (sender, stream) = mpsc::channel(256);
         let relays_to = self.state().relays_to.clone();
+        let cluster_version = self.state().cluster_version;
         let welcome = Welcome {
+            cluster_version,
             session: "0000000000000".into(),
             heartbeat_ms: 50,
             lease_ms: LEASE_MS,

@@ -9,7 +9,8 @@ use std::time::Duration;
 use gantry_env::{Env, System};
 use gantry_model::container::{Container, ContainerStats, ContainerStatus, NetworkMode, RunSpec};
 use gantry_model::object::LocalImage;
-use gantry_model::spec::{PortMode, PortSpec, Protocol};
+use gantry_model::spec::{ImageMount, PortMode, PortSpec, Protocol};
+use gantry_model::version::ClusterVersion;
 use gantry_proto::Convert;
 use gantry_proto::api::engine_client::EngineClient;
 use gantry_proto::api::wait_container_request::Until;
@@ -18,6 +19,7 @@ use gantry_proto::api::{
     CopyToStart, CreateContainerRequest, Empty, ListContainersRequest, LogsRequest, RemoveContainerRequest,
     StatsContainersRequest, StopContainerRequest, WaitContainerRequest, attach_input, attach_output, copy_to_input,
 };
+use gantry_proto::internal::agent_message::Message;
 use gantry_rpc::WithLimits;
 use tonic::transport::{Channel, Endpoint};
 
@@ -513,6 +515,45 @@ fn measure_an_attached_run() {
         }
         times.sort_unstable();
         println!("attached runs: median {} ms, p90 {} ms", times[25], times[45]);
+        agent.stop().await;
+    });
+}
+
+#[test]
+fn an_image_is_mounted_only_once_the_node_cannot_go_back_to_an_agent_that_would_ignore_it() {
+    isolated(|| async {
+        let host = Host::new("image-mount").await;
+        host.server.state().cluster_version = ClusterVersion::OLDEST.0;
+        let agent = host.start();
+        host.with_image().await;
+        let mut reader = spec("reader", &["sh", "-c", "echo /image/bin/busy*"]);
+        reader.auto_remove = true;
+        reader.container.image_mounts.push(ImageMount {
+            image: "busybox:test".into(),
+            image_digest: None,
+            target: "/image".into(),
+            subpath: None,
+        });
+        let request = CreateContainerRequest {
+            spec: Some(encoded(&reader)),
+            ..CreateContainerRequest::default()
+        };
+        let refusal = engine(&host).create_container(request).await.expect_err("refused");
+        assert!(refusal.message().contains("from cluster version 16"), "{refusal:?}");
+        assert_eq!(names(&mut engine(&host)).await, [""; 0]);
+
+        agent.stop().await;
+        let sessions = host.server.state().sessions;
+        host.server.state().cluster_version = ClusterVersion::LATEST.0;
+        let agent = host.start();
+        until("the agent has accepted a new session", || {
+            let state = host.server.state();
+            let mut received = state.received.iter();
+            received.any(|(session, message)| *session > sessions && matches!(message, Message::Heartbeat(_)))
+        })
+        .await;
+        let (out, _, code) = attached(&mut engine(&host), &reader, b"").await;
+        assert_eq!((out.as_str(), code), ("/image/bin/busybox\n", 0));
         agent.stop().await;
     });
 }

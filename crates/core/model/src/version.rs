@@ -27,6 +27,8 @@ impl ClusterVersion {
     pub const TRIALS: Self = Self(16);
     /// The same version, from which nodes keep a history of logs and usage.
     pub const HISTORY: Self = Self(16);
+    /// The same version, from which a standalone container can mount images.
+    pub const STANDALONE_IMAGE_MOUNTS: Self = Self(16);
 
     /// Returns the version before this one.
     #[must_use]

@@ -26,7 +26,7 @@ use gantry_state::{Key, NewEvent, Object, Op, Precondition};
 
 use crate::name_allocator::NameAllocator;
 use crate::plan::{ServicePlan, View};
-use crate::quotas::resource_quotas::{Allowance, Refusal, check_required, lock_quota};
+use crate::quotas::resource_quotas::{Allowance, Refusal, check_further_demand, check_required, lock_quota};
 use crate::requirements::by_slot::ReplicasBySlot;
 use crate::requirements::desired::was_scaled_in;
 use crate::requirements::initializer::{Initialization, initialization};
@@ -360,6 +360,16 @@ impl<'a> PlanBuilder<'a> {
         let lacks_room = allowance.check_room(spec).is_err();
         self.plan.awaits_quota |= lacks_room;
         lacks_room
+    }
+
+    /// Charges the quotas for a service with one replica that this plan creates, which no admission sees.
+    pub(crate) fn charge_run(&mut self, spec: &ServiceSpec) -> Result<(), Refusal> {
+        let state = self.view.state;
+        check_further_demand(state, &self.service.namespace, 1)?;
+        let allowance = self.allowance.get_or_insert_with(|| Allowance::of(state, self.service));
+        allowance.check(spec)?;
+        allowance.charge(spec);
+        Ok(())
     }
 
     /// Returns what distinguishes a new replica from its template.

@@ -10,7 +10,7 @@ use crate::builder::PlanBuilder;
 use crate::plan::{NoAcks, ServicePlan, View};
 use crate::requirements::by_slot::ReplicasBySlot;
 use crate::requirements::desired::wanted;
-use crate::rollouts::exposure;
+use crate::rollouts::{exposure, test_job};
 use crate::scheduling_gates;
 use crate::slots::{addresses, drain, eviction, fence, members, placement_status, preparation, reap, stage};
 use crate::workloads::{cron, delete, job, orphans, renumber, replica_adoption, replicated, suspend};
@@ -42,7 +42,7 @@ pub fn reconcile_in_pass(
         delete::delete(&mut builder);
         return builder.finish_plan();
     }
-    if cron::finish_deletion(&mut builder) {
+    if cron::finish_deletion(&mut builder) || test_job::delete_if_abandoned(&mut builder) {
         return builder.finish_plan();
     }
     // Replicas on removed nodes are first marked lost. The next plan replaces them.

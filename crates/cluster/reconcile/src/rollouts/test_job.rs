@@ -16,10 +16,12 @@ use gantry_model::{DurationMs, NAME_LENGTH_MAX, Name, QualifiedName, ServiceId};
 use gantry_state::{Key, Object, Op, Precondition};
 
 use crate::builder::PlanBuilder;
-use crate::quotas::resource_quotas::check_further_demand;
 
 /// Interval at which the job and its run are checked. Their changes do not queue the service on trial.
 const POLL_INTERVAL: DurationMs = DurationMs(250);
+
+/// Interval at which a run checks that its trial continues. The end of a trial does not queue the run.
+const ABANDONED_CHECK_INTERVAL: DurationMs = DurationMs::secs(1);
 
 /// How long a run that has failed stays, for its logs.
 const RUN_TTL: DurationMs = DurationMs::secs(3600);
@@ -83,6 +85,32 @@ fn result_of(builder: &mut PlanBuilder<'_>, name: &Name) -> TestProgress {
     }
 }
 
+/// Deletes the planned service if it is an unfinished run whose trial has ended or been replaced, so that it frees its quota for the next
+/// one. Returns whether it does.
+pub(crate) fn delete_if_abandoned(builder: &mut PlanBuilder<'_>) -> bool {
+    let run = builder.service;
+    let is_test = run
+        .spec
+        .one_off_of()
+        .is_some_and(|job| run_name(job, run.id) == run.name);
+    if !is_test || run.job.ended.is_some() {
+        return false;
+    }
+    let mut services = builder.view.state.services_in(&run.namespace);
+    if services.any(|service| is_tested_by(service, run)) {
+        builder.requeue_at(builder.view.now.after(ABANDONED_CHECK_INTERVAL));
+        return false;
+    }
+    delete(builder, run);
+    true
+}
+
+fn is_tested_by(service: &Service, run: &Service) -> bool {
+    let trial = service.rollout.as_deref().and_then(|rollout| rollout.trial.as_ref());
+    let open = trial.filter(|trial| trial.verdict.is_none() && !service.deleting);
+    open.is_some_and(|trial| trial.test_run.as_ref() == Some(&run.name))
+}
+
 fn delete(builder: &mut PlanBuilder<'_>, run: &Service) {
     builder.require_unchanged(Key::Service(run.id));
     builder.push(Op::put(Service {
@@ -125,10 +153,10 @@ fn start(builder: &mut PlanBuilder<'_>, name: &Name, deadline: DurationMs) -> Te
     if job.spec.image_pull.pending {
         return poll(builder);
     }
-    if let Err(refusal) = check_further_demand(state, &service.namespace, 1) {
+    let mut spec = run_spec(job, service, address);
+    if let Err(refusal) = builder.charge_run(&spec) {
         return TestProgress::Failed(format!("its test {name} cannot start: {refusal}"));
     }
-    let mut spec = run_spec(job, service, address);
     spec.job.deadline = job
         .spec
         .job

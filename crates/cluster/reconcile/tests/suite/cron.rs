@@ -2,9 +2,8 @@
 
 use gantry_model::object::Service;
 use gantry_model::phase::{Observed, Phase};
-use gantry_model::resource::{GenericObject, GenericType, Resource, Spec};
 use gantry_model::spec::{Concurrency, CronSpec, Mode, ServiceSpec};
-use gantry_model::{Bytes64, DurationMs, Name, ServiceId, Timestamp};
+use gantry_model::{DurationMs, ServiceId, Timestamp};
 use gantry_reconcile::{Target, converged, dependants, explain};
 use gantry_state::Op;
 
@@ -159,15 +158,7 @@ fn concurrency_policy_allows_replaces_or_skips() {
 #[test]
 fn scheduled_runs_do_not_overlap_under_a_quota() {
     let mut world = world();
-    let quota = Spec::Generic(GenericObject {
-        generic_type: GenericType {
-            group: "".into(),
-            kind: "resourcequotas".into(),
-        },
-        body: Bytes64(br#"{"settings": {"hard": [["count", 5]], "scopes": []}}"#.to_vec()),
-    });
-    let shop = Name::new("shop").expect("a valid name");
-    world.write(vec![Op::put(Resource::new(Some(shop.clone()), shop, quota))]);
+    world.limit_replicas(5);
     let id = world.apply_spec("backup", cron(|_| {}));
     to_next_run(&mut world, id);
     to_next_run(&mut world, id);

@@ -383,8 +383,8 @@ fn a_bad_verdict_in_place_rolls_back_only_a_service_without_data() {
     assert_eq!(serving(&world, id), [1, 1, 1]);
 }
 
-/// Returns a rollout whose trial has started the job `smoke`, and that run.
-fn being_tested() -> (World, ServiceId, ServiceId) {
+/// Returns a rollout of two replicas that is about to be tested by the job `smoke`.
+fn to_be_tested() -> (World, ServiceId) {
     let mut spec = site(2, |config| config.trial.test = "smoke".parse().ok());
     spec.networks
         .or_insert("default".parse().expect("a name"), Default::default());
@@ -401,6 +401,12 @@ fn being_tested() -> (World, ServiceId, ServiceId) {
         parallelism: 1,
     });
     world.apply_spec("smoke", job);
+    (world, id)
+}
+
+/// Returns a rollout whose trial has started the job `smoke`, and that run.
+fn being_tested() -> (World, ServiceId, ServiceId) {
+    let (mut world, id) = to_be_tested();
     let test_run = |world: &World| world.rollout(id).trial?.test_run;
     for _ in 0..20 {
         world.rounds(1);
@@ -443,6 +449,35 @@ fn a_test_runs_once_and_must_succeed() {
         world.rollout(id)
     );
     assert_eq!((held(&world, id).len(), serving(&world, id)), (0, vec![1, 1]));
+}
+
+#[test]
+fn a_test_ends_with_its_trial() {
+    let (mut world, id, run) = being_tested();
+    edit_trial(&mut world, id, |trial| {
+        trial.conclude(TrialVerdict::Overridden, "by a user")
+    });
+    world.rounds(80);
+    assert!(world.state.service(run).is_none(), "{:#?}", world.describe());
+}
+
+#[test]
+fn a_test_runs_only_if_the_quota_has_room_for_it() {
+    let (mut world, id) = to_be_tested();
+    world.limit_replicas(2);
+    world.rounds(20);
+    let message = world.rollout(id).message;
+    assert!(
+        message.contains("its test smoke cannot start: exceeded quota"),
+        "{message}"
+    );
+    assert!(!world.state.services().any(|service| service.spec.is_one_off()));
+
+    let (mut world, id) = to_be_tested();
+    world.limit_replicas(3);
+    world.rounds(80);
+    let trial = world.rollout(id).trial.expect("it has a trial");
+    assert_eq!((trial.awaits_test, trial.verdict), (false, None));
 }
 
 #[test]

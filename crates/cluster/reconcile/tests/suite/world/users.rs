@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use gantry_model::object::{RevisionRecord, Rollout, RolloutKind, Service};
+use gantry_model::resource::{GenericObject, GenericType, Resource, Spec};
 use gantry_model::spec::{
     CanaryStep, ContainerSpec, Dependency, DependencyCondition, EndpointMode, FailureAction, Mode, Placement, PortMode,
     PortSpec, Protocol, RestartPolicy, RolloutStrategy, ServiceSpec, StartOrder, Stateful, UpdateConfig, UpdateOrder,
 };
-use gantry_model::{ByteSize, DurationMs, MilliCpu, Name, ServiceId};
+use gantry_model::{ByteSize, Bytes64, DurationMs, MilliCpu, Name, ServiceId};
 use gantry_state::{Object, Op};
 
 use super::{Rng, World};
@@ -142,6 +143,20 @@ fn random_strategy(rng: &mut Rng) -> RolloutStrategy {
 }
 
 impl World {
+    /// Gives the namespace a quota of replicas.
+    pub fn limit_replicas(&mut self, count: u32) {
+        let settings = format!(r#"{{"settings": {{"hard": [["count", {count}]], "scopes": []}}}}"#);
+        let quota = Spec::Generic(GenericObject {
+            generic_type: GenericType {
+                group: "".into(),
+                kind: "resourcequotas".into(),
+            },
+            body: Bytes64(settings.into_bytes()),
+        });
+        let shop = Name::new("shop").expect("a valid name");
+        self.write(vec![Op::put(Resource::new(Some(shop.clone()), shop, quota))]);
+    }
+
     /// Applies a new service, or a new revision of an existing one.
     pub fn apply_spec(&mut self, name: &str, spec: ServiceSpec) -> ServiceId {
         let namespace = Name::new("shop").expect("a valid name");

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use gantry_auth::resource::{REPLICAS, SERVICES, SERVICES_LABELS};
-use gantry_auth::verb::{GET, WATCH};
+use gantry_auth::resource::{REPLICAS, REPLICAS_EXEC, SERVICES, SERVICES_LABELS};
+use gantry_auth::verb::{CREATE, GET, UPDATE, WATCH};
 use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_model::object::{RevisionRecord, Service};
 use gantry_model::resource::Kind;
-use gantry_model::spec::{Environment, ServiceSpec};
+use gantry_model::spec::{Environment, ProbeAction, ServiceSpec};
 use gantry_model::system_ports::host_of;
 use gantry_model::{ApiError, Name, ReplicaId};
 use gantry_proto::api::watch_workloads_request::Mode;
@@ -41,7 +41,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_PER_OBJECT: Duration = Duration::from_micros(100);
 
-/// Checks that the caller has the permissions of a service's Docker socket and store, if it decides what runs in that service.
+/// Checks that the caller has the permissions of a service's Docker socket and store, if it decides what runs in that service, and those
+/// for what the service makes other services do. Many methods write a service, so this is checked on their transaction.
 pub(super) fn check_credentials(call: &Call, state: &State, transaction: &Transaction) -> Result<(), ApiError> {
     for service in transaction.ops.iter().filter_map(Op::service) {
         let stored = state.service(service.owner.unwrap_or(service.id));
@@ -52,8 +53,35 @@ pub(super) fn check_credentials(call: &Call, state: &State, transaction: &Transa
         if service.spec.template.has_kubernetes_store() && is_changed() {
             Authorizer::new(state.rbac()).check_kubernetes_store(&call.principal, &service.namespace)?;
         }
+        let before = stored.map(|stored| &*stored.spec);
+        for permission in permissions_on_others(&service.namespace, before, &service.spec) {
+            Authorizer::new(state.rbac()).authorize(&call.principal, &permission)?;
+        }
     }
     Ok(())
+}
+
+/// Returns what a change of a spec requires on other services. The command of a metric runs in the replicas of its source, and the test
+/// of a trial runs with the secrets of its job.
+fn permissions_on_others(namespace: &Name, before: Option<&ServiceSpec>, after: &ServiceSpec) -> Vec<Attributes> {
+    let scope = Scope::of(namespace.as_str());
+    let mut permissions = Vec::new();
+    if let Some(metric) = after.metric_target()
+        && matches!(metric.action, ProbeAction::Exec(_))
+        && before.and_then(ServiceSpec::metric_target) != Some(metric)
+    {
+        permissions.push(Attributes::new(CREATE, REPLICAS_EXEC, scope.clone()));
+    }
+    if let Some(job) = test_of(after)
+        && before.and_then(test_of) != Some(job)
+    {
+        permissions.push(Attributes::new(UPDATE, SERVICES, scope).named(job.as_str()));
+    }
+    permissions
+}
+
+fn test_of(spec: &ServiceSpec) -> Option<&Name> {
+    spec.update.batches()?.trial.test.as_ref()
 }
 
 /// Starts a stream for the current call.
@@ -273,9 +301,32 @@ fn image(state: &State, digest: &str) -> Option<api::WorkloadImage> {
 
 #[cfg(test)]
 mod tests {
-    use gantry_model::spec::{ContainerSpec, HIDDEN};
+    use gantry_model::spec::{ContainerSpec, HIDDEN, MetricTarget};
 
     use super::*;
+
+    #[test]
+    fn a_new_metric_command_or_test_requires_permissions_on_other_services() {
+        let name = |text| Name::new(text).expect("a valid name");
+        let required = |before: Option<&ServiceSpec>, after: &ServiceSpec| -> Vec<String> {
+            let permissions = permissions_on_others(&name("shop"), before, after);
+            permissions.iter().map(ToString::to_string).collect()
+        };
+        let mut spec = ServiceSpec::default();
+        spec.update.batches_mut().trial.test = Some(name("backup"));
+        spec.autoscale.get_or_insert_default().metric = Some(MetricTarget {
+            service: name("queue"),
+            action: ProbeAction::Exec(vec!["true".to_string()]),
+            per_replica: 1,
+        });
+        let both = [
+            "create replicas/exec in namespace shop",
+            "update services 'backup' in namespace shop",
+        ];
+        assert_eq!(required(None, &spec), both);
+        assert_eq!(required(Some(&ServiceSpec::default()), &spec), both);
+        assert_eq!(required(Some(&spec), &spec), [""; 0]);
+    }
 
     #[test]
     fn labels_can_be_revealed_without_variables_or_commands() {

@@ -535,6 +535,20 @@ fn can_i_follows_roles_and_bindings() {
 }
 
 #[test]
+fn a_metric_command_needs_the_permission_for_exec() {
+    let cluster = start(1);
+    let _ = deploy(&cluster, "team", "init: true");
+    let alice = User::add(&cluster, "alice", "--role view -n team");
+    let role = "role create writer -n team --verb create,update,delete --resource services";
+    let _ = admin(&cluster, role).ok();
+    let _ = admin(&cluster, "role bind writer -n team --user alice").ok();
+    let _ = alice.apply("team", "init: false").ok();
+    let metric =
+        "x-gantry: { autoscale: { min: 1, max: 2, metric: { service: web, exec: [echo, '1'], per_replica: 1 } } }";
+    assert_fails(alice.apply("team", metric), "replicas/exec");
+}
+
+#[test]
 fn bearer_token_needs_no_context_and_ends_with_its_user() {
     let cluster = start(0);
     let ci = User::add(&cluster, "ci", "--role view");

@@ -16,7 +16,7 @@ use gantry_leader::admission::policy::ExecOptions;
 use gantry_model::build::BuildRequest;
 use gantry_model::object::Role;
 use gantry_model::resource::{GatewaySpec, Kind, ResourceKey, RouteSpec, image_namespace};
-use gantry_model::spec::{DataKind, IngressRule, IngressTls, MetricTarget, ProbeAction, ReplicaTemplate, ServiceSpec};
+use gantry_model::spec::{DataKind, IngressRule, IngressTls, ReplicaTemplate, ServiceSpec};
 use gantry_model::{ApiError, ImageReference, Name, ReplicaId, ServiceId};
 use gantry_proto::api::resource::Spec;
 use gantry_proto::{Convert, api};
@@ -167,9 +167,6 @@ fn application(application: &api::Application, prune: bool) -> Derived {
         if let Ok(template) = ReplicaTemplate::from_proto(spec.template.clone()) {
             add_references(&mut requirement, &application.namespace, &template);
         }
-        if has_metric_command(spec) {
-            requirement.add(CREATE, REPLICAS_EXEC, scope.clone());
-        }
     }
     let mut rules = Vec::new();
     for rule in application.services.values().flat_map(|spec| &spec.ingress) {
@@ -178,14 +175,6 @@ fn application(application: &api::Application, prune: bool) -> Derived {
     add_certificates(&mut requirement, &application.namespace, rules.iter());
     let services: BTreeSet<&str> = application.services.keys().map(String::as_str).collect();
     Ok(requirement.targeting(&Vec::from_iter(services).join(",")))
-}
-
-/// Returns whether a service is scaled by a command, which runs in the existing replicas of another.
-fn has_metric_command(spec: &api::ServiceSpec) -> bool {
-    let metric = spec.autoscale.as_ref().and_then(|autoscale| autoscale.metric.clone());
-    metric.is_some_and(|metric| {
-        MetricTarget::from_proto(metric).is_ok_and(|target| matches!(target.action, ProbeAction::Exec(_)))
-    })
 }
 
 pub fn apply(request: api::ApplyRequest) -> Derived {
@@ -570,9 +559,8 @@ fn write_resource(verb: &str, request: api::WriteRequest) -> Derived {
 fn write_service(verb: &str, metadata: &api::ObjectMeta, service: api::Service) -> Derived {
     let spec = ServiceSpec::from_proto(service.spec).map_err(|error| error.within("service.spec"))?;
     let mut requirement = on_service(verb, SERVICES, (&metadata.namespace, &metadata.name));
-    // Network policies admit a one-off command as its service. The test of a trial is one, with the secrets of its job.
-    let test = spec.update.batches().and_then(|config| config.trial.test.as_ref());
-    for origin in spec.one_off_of().into_iter().chain(test) {
+    // Network policies admit a one-off command as its service.
+    if let Some(origin) = spec.one_off_of() {
         let on_origin = on_service(UPDATE, SERVICES, (&metadata.namespace, origin.as_str()));
         requirement.permissions.extend(on_origin.permissions);
     }

@@ -12,19 +12,6 @@ fn needs<T: Clone>(derive: fn(T) -> Derived, request: &T) -> Result<String, ApiE
 }
 
 #[test]
-fn naming_a_test_requires_the_permission_to_update_its_job() {
-    let mut spec = ServiceSpec::default();
-    spec.update.batches_mut().trial.test = "backup".parse().ok();
-    let service = api::Service {
-        spec: Some(spec.to_proto()),
-        ..api::Service::default()
-    };
-    let needed = write_service(UPDATE, &api::ObjectMeta::default(), service).expect("valid");
-    let mut permissions = needed.permissions.iter().map(ToString::to_string);
-    assert!(permissions.any(|text| text.starts_with("update services 'backup'")));
-}
-
-#[test]
 fn a_qualified_name_decides_the_namespace_only_where_the_handler_honors_it() {
     for (kind, name, expected) in [
         (api::Kind::Service, "b/web", "get services 'web' in namespace b"),
@@ -89,27 +76,6 @@ fn an_application_needs_to_read_the_secrets_that_it_can_mount() {
     };
     let needed = needs(apply, &request).expect("valid");
     assert!(needed.ends_with("get secrets in namespace a"), "{needed}");
-}
-
-#[test]
-fn the_command_of_a_metric_needs_the_permission_for_exec() {
-    let metric = MetricTarget {
-        service: Name::new("queue").expect("valid name"),
-        action: ProbeAction::Exec(vec!["true".to_string()]),
-        per_replica: 1000,
-    };
-    let mut worker = api::ServiceSpec::default();
-    worker.autoscale.get_or_insert_default().metric = Some(metric.to_proto());
-    let request = api::ApplyRequest {
-        application: Some(api::Application {
-            namespace: "a".to_string(),
-            services: [("worker".to_string(), worker)].into(),
-            ..api::Application::default()
-        }),
-        ..api::ApplyRequest::default()
-    };
-    let needed = needs(apply, &request).expect("valid");
-    assert!(needed.ends_with("create replicas/exec in namespace a"), "{needed}");
 }
 
 #[test]

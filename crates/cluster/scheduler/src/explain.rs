@@ -1,15 +1,19 @@
 //! Aggregates per-node filter failures into one explanation, with the closest miss and a hint.
 
+use std::collections::BTreeMap;
+
 use gantry_model::explain::{Explanation, Filter, NODES_NAMED_MAX, NodeRejection, WaitReason};
-use gantry_model::spec::{ServiceSpec, WHOLE_DEVICE, format_devices, is_device};
-use gantry_model::{ByteSize, Hint, MilliCpu, NodeId, Remedy, Timestamp, hint, plural};
+use gantry_model::object::Replica;
+use gantry_model::spec::{ServiceAffinityRule, ServiceSpec, WHOLE_DEVICE, format_devices, is_device};
+use gantry_model::{ByteSize, Hint, MilliCpu, NodeId, Remedy, ServiceId, Timestamp, hint, plural};
+use gantry_state::State;
 
 use crate::constraint::{StaticFilterFailure, describe};
 use crate::context::SchedulingContext;
 use crate::filter::FilterFailure;
 use crate::node_usage::NodeUsage;
 use crate::request::Request;
-use crate::reservation::DISK;
+use crate::reservation::{DISK, Reservation};
 use crate::verbs::Verbs;
 use crate::{NodeIx, SchedulerCache};
 
@@ -39,6 +43,34 @@ impl<'a> FailureGroup<'a> {
             count: 1,
         }
     }
+}
+
+/// Why a node cannot run a replica whose data would move there.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MoveConflict {
+    /// The service of the replica.
+    pub service: ServiceId,
+    /// The end of a sentence about the node, such as `has 1 replica of this service (1 allowed per node)`.
+    pub reason: String,
+}
+
+fn depends_on_neighbours(spec: &ServiceSpec) -> bool {
+    let placement = &spec.placement;
+    placement.max_replicas_per_node > 0
+        || !placement.service_affinity.is_empty()
+        || !placement.label_affinity.is_empty()
+        || Reservation::of(spec, &[]).has_extended_resources()
+}
+
+/// An affinity is no conflict, because its other side may be about to leave the same node.
+fn is_conflict(failure: &FilterFailure, ctx: &SchedulingContext<'_>) -> bool {
+    if let FilterFailure::ServiceAffinity(index) = failure {
+        return ctx.affinity_terms[*index].rule == ServiceAffinityRule::AntiAffinity;
+    }
+    matches!(
+        failure.filter(),
+        Filter::MaxReplicasPerNode | Filter::HostPort | Filter::GenericResource
+    )
 }
 
 impl SchedulerCache {
@@ -131,6 +163,44 @@ impl SchedulerCache {
         let mut verdicts: Vec<(u64, NodeVerdict)> = filter_failures.into_iter().filter_map(verdict).collect();
         verdicts.sort_by_key(|(shortage, verdict)| (*shortage, verdict.node));
         verdicts.into_iter().map(|(_, verdict)| verdict).collect()
+    }
+
+    /// Returns the nodes that cannot take the successors of these replicas because of their other replicas, each with the reason: the limit
+    /// per node, an anti-affinity, a host port or a device. Data that moves there would leave its users pending.
+    ///
+    /// This reads the whole state, but only if one of the replicas has such a requirement.
+    #[must_use]
+    pub fn conflicts_of_move(state: &State, replicas: &[&Replica]) -> BTreeMap<NodeId, MoveConflict> {
+        let mut conflicts = BTreeMap::new();
+        let mut revisions = replicas
+            .iter()
+            .filter_map(|replica| state.revision_without_changes(replica));
+        if !revisions.any(|revision| depends_on_neighbours(&revision.spec)) {
+            return conflicts;
+        }
+        let mut what_if = Self::from_state(state);
+        let requests = Vec::from_iter(
+            replicas
+                .iter()
+                .filter_map(|replica| what_if.reschedule_request(replica)),
+        );
+        for replica in replicas {
+            what_if.remove_replica(replica.id);
+        }
+        for request in &requests {
+            let ctx = what_if.prepare(request, Timestamp::ZERO);
+            for (number, failure) in what_if.filter_failures(&ctx) {
+                let failure = failure.filter(|failure| is_conflict(failure, &ctx));
+                if let Some((failure, used)) = failure.zip(what_if.nodes.get(number)) {
+                    let conflict = MoveConflict {
+                        service: request.service,
+                        reason: reason(&FailureGroup::new(failure, used), &ctx),
+                    };
+                    conflicts.entry(used.id).or_insert(conflict);
+                }
+            }
+        }
+        conflicts
     }
 
     /// Explains why a replica's target node is infeasible.

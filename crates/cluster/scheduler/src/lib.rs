@@ -61,7 +61,7 @@ pub use disruptions::{
     BudgetRefusal, BudgetStatus, Disruption, Disruptions, PodBudget, PodRefusal, Stop, StopRefusal, TurnRefusal,
     has_budget, is_available, serves,
 };
-pub use explain::{NodeVerdict, explain_removed_directory};
+pub use explain::{MoveConflict, NodeVerdict, explain_removed_directory};
 pub use gang::{GangRoom, RoomMeans};
 pub use matching::attribute;
 pub use nodes_needed::{NodesNeeded, nodes_needed};

@@ -1,12 +1,12 @@
 //! Which volumes move together, where they can go, and which of them a drain moves.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::object::{Availability, Node, NodeStatus, Replica, Service, Slot, VolumeRecord};
 use gantry_model::spec::{LocalKind, MountKind, VolumeRule};
 use gantry_model::volume_move::{MOVE_REPORTS_MAX, MOVE_VOLUMES_MAX, MovePhase, VolumeMove};
 use gantry_model::{ByteSize, MilliCpu, NodeId, ServiceId};
-use gantry_scheduler::{Tenant, eligible};
+use gantry_scheduler::{MoveConflict, SchedulerCache, Tenant, eligible};
 use gantry_state::State;
 
 use crate::storage::move_error::{MoveError, TargetProblem};
@@ -41,6 +41,14 @@ struct TargetRank<T> {
     preference: T,
     /// The node's replicas, and the moves of other data to it.
     load: usize,
+}
+
+/// The order of the nodes for a standby copy. The lowest is chosen, and earlier fields decide first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct StandbyPreference {
+    has_conflict: bool,
+    is_in_same_zone: bool,
+    standbys: usize,
 }
 
 impl MoveGroup {
@@ -245,11 +253,25 @@ impl MoveGroup {
         ByteSize(sizes.map(|size| size.0).fold(0, u64::saturating_add))
     }
 
-    /// Checks that the node accepts the users, has the CPU and memory for them, and has no volume of the same name.
+    /// Checks that the node accepts the users, can run them beside its other replicas, and has no volume of the same name.
     ///
     /// # Errors
     /// Why the node cannot be the target.
     pub fn check_target(&self, state: &State, node: &Node) -> Result<(), MoveError> {
+        self.check_room(state, node)?;
+        check_conflicts(state, node, &self.conflicts(state))
+    }
+
+    /// Returns the nodes whose replicas would keep a user of the data from running there.
+    fn conflicts(&self, state: &State) -> BTreeMap<NodeId, MoveConflict> {
+        let replicas = self.services.iter().flat_map(|service| state.replicas_of(*service));
+        let using = replicas.filter(|replica| uses_any(state, replica, &self.keys));
+        let current = using.filter(|replica| replica.is_active() || replica.holds_resources());
+        SchedulerCache::conflicts_of_move(state, &Vec::from_iter(current))
+    }
+
+    /// Like [`Self::check_target`], without the conflicts with other replicas. Those must not prevent the only other copy of the data.
+    fn check_room(&self, state: &State, node: &Node) -> Result<(), MoveError> {
         if node.id == self.source && state.is_ready(node.id) {
             return Err(MoveError::target(node, TargetProblem::IsSource));
         }
@@ -273,7 +295,7 @@ impl MoveGroup {
         if is_evacuating(node) && self.choose_target(state).is_ok() {
             self.check_receiver(state, node)
         } else {
-            self.check_target(state, node)
+            self.check_room(state, node)
         }
     }
 
@@ -353,28 +375,39 @@ impl MoveGroup {
     /// # Errors
     /// Why no node is suitable.
     pub fn choose_target(&self, state: &State) -> Result<NodeId, MoveError> {
-        self.choose(state, |node| self.check_target(state, node), |_| ())
+        let conflicts = self.conflicts(state);
+        let check = |node: &Node| {
+            self.check_room(state, node)?;
+            check_conflicts(state, node, &conflicts)
+        };
+        self.choose(state, check, |_| ())
     }
 
-    /// Like [`Self::choose_target`], for a standby copy that is not on `excluded`. Prefers another zone, and then fewer copies.
+    /// Like [`Self::choose_target`], for a standby copy that is not on `excluded`. Prefers a node without conflicts, then another
+    /// zone, and then fewer copies.
     ///
     /// # Errors
     /// Why no node is suitable.
     pub fn choose_standby(&self, state: &State, excluded: Option<NodeId>) -> Result<NodeId, MoveError> {
         let zone = state.node(self.source).and_then(Node::zone);
+        let conflicts = self.conflicts(state);
         self.choose(
             state,
             |node| self.check_standby_target(state, node, excluded),
-            |node| (zone.is_some() && node.zone() == zone, standbys_on(state, node.id)),
+            |node| StandbyPreference {
+                has_conflict: conflicts.contains_key(&node.id),
+                is_in_same_zone: zone.is_some() && node.zone() == zone,
+                standbys: standbys_on(state, node.id),
+            },
         )
     }
 
-    /// Like [`Self::check_target`], for a standby copy that is not on `excluded`.
+    /// Like [`Self::check_room`], for a standby copy that is not on `excluded`.
     fn check_standby_target(&self, state: &State, node: &Node, excluded: Option<NodeId>) -> Result<(), MoveError> {
         if Some(node.id) == excluded || standbys_on(state, node.id) >= STANDBYS_MAX {
             return Err(MoveError::target(node, TargetProblem::TooManyStandbys));
         }
-        self.check_target(state, node)
+        self.check_room(state, node)
     }
 
     fn choose<T: Ord>(
@@ -408,6 +441,17 @@ impl MoveGroup {
             load: replicas.count() + self.incoming(state, node).count(),
         }
     }
+}
+
+fn check_conflicts(state: &State, node: &Node, conflicts: &BTreeMap<NodeId, MoveConflict>) -> Result<(), MoveError> {
+    let Some(conflict) = conflicts.get(&node.id) else {
+        return Ok(());
+    };
+    let error = TargetProblem::Ineligible {
+        service: state.service(conflict.service).map(Service::object).unwrap_or_default(),
+        filter: conflict.reason.clone(),
+    };
+    Err(MoveError::target(node, error))
 }
 
 /// Counts the standby copies on the node.

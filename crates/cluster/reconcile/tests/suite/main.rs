@@ -17,6 +17,7 @@ mod job_ends;
 mod jobs;
 mod members;
 mod modified_files;
+mod move_targets;
 mod outages;
 mod properties;
 mod reaping;

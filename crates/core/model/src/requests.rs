@@ -148,12 +148,17 @@ pub struct ErrorSample {
 /// A site has answered 1 of 1,000 requests with 500 for days. From 10:00 it does so for 20 %. The newest requests give the current share.
 /// Going back from them, every stretch with at least half of that share belongs to the rise, until one has so many requests that ten
 /// errors were to be expected. So it began at 10:00, and is reported from 10:01. It ends once 25 requests in a row have succeeded.
+///
+/// A site with few visitors may not get that many between two unrelated bursts. So a rise also begins after a pause of the errors that is
+/// long for their pace, if requests succeeded in it.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct ErrorRise {
     /// The start of its first interval.
     pub since: Timestamp,
     /// The share of the newest requests that have failed, from 0 to 1.
     pub share: f64,
+    /// A longer time without an error is no part of it.
+    pause_max: DurationMs,
 }
 
 impl ErrorRise {
@@ -167,6 +172,8 @@ impl ErrorRise {
     const SHARE_MIN: f64 = 0.02;
     /// Fewer errors are not reported. Successes in place of that many expected errors end a rise, which has a chance below 1 %.
     const ERRORS_MIN: u64 = 5;
+    /// The longest pause, as a multiple of the time that the newest [`Self::ERRORS_MIN`] errors took: about 20 of their mean intervals.
+    const PAUSE_FACTOR: u64 = 5;
 
     /// Finds the rise at the end of a series, which is in order of time.
     #[must_use]
@@ -177,18 +184,21 @@ impl ErrorRise {
         if successes as f64 * share >= Self::ERRORS_MIN as f64 {
             return None;
         }
-        let first = Self::first_index(&series[..=last], share)?;
-        let has_lasted = series[last].start.since(series[first].start) >= Self::DURATION_MIN;
-        (has_lasted && sum(&series[first..]).errors >= Self::ERRORS_MIN).then_some(Self {
-            since: series[first].start,
+        let mut rise = Self {
+            since: series[last].start,
             share,
-        })
+            pause_max: Self::longest_pause(&series[..=last]),
+        };
+        let first = rise.first_index(&series[..=last])?;
+        rise.since = series[first].start;
+        let has_lasted = series[last].start.since(rise.since) >= Self::DURATION_MIN;
+        (has_lasted && sum(&series[first..]).errors >= Self::ERRORS_MIN).then_some(rise)
     }
 
     /// Moves the start back if a coarser series, which reaches further, shows the same errors before it.
     pub fn extend(&mut self, series: &[ErrorSample]) {
         let earlier = &series[..series.partition_point(|sample| sample.start < self.since)];
-        if let Some(first) = Self::first_index(earlier, self.share) {
+        if let Some(first) = self.first_index(earlier) {
             self.since = earlier[first].start;
         }
     }
@@ -197,7 +207,7 @@ impl ErrorRise {
     #[must_use]
     pub fn may_precede(&self, series: &[ErrorSample]) -> bool {
         let earlier = &series[..series.partition_point(|sample| sample.start < self.since)];
-        !Self::is_conclusive(sum(earlier).requests, self.share)
+        !Self::is_conclusive(sum(earlier).requests, self.share) && !self.ends_with_pause(earlier, self.since)
     }
 
     fn current_share(series: &[ErrorSample]) -> Option<f64> {
@@ -213,16 +223,45 @@ impl ErrorRise {
         (recent.errors > 0).then(|| recent.errors as f64 / recent.requests.max(recent.errors) as f64)
     }
 
-    /// Returns the index from which the series has failed at about `share` until its end.
-    fn first_index(series: &[ErrorSample], share: f64) -> Option<usize> {
+    /// Returns the longest pause between errors that fits the pace of those at the end of the series.
+    fn longest_pause(series: &[ErrorSample]) -> DurationMs {
+        let newest = series.last().map_or(Timestamp::ZERO, |sample| sample.start);
+        let mut recent = TrafficSum::default();
+        for sample in series.iter().rev() {
+            recent.add(sample);
+            if recent.errors >= Self::ERRORS_MIN {
+                return DurationMs(newest.since(sample.start).0 * Self::PAUSE_FACTOR).max(Self::DURATION_MIN);
+            }
+        }
+        Self::DURATION_MIN
+    }
+
+    /// Returns whether the series ends with only successes, from long before `next_error`.
+    fn ends_with_pause(&self, series: &[ErrorSample], next_error: Timestamp) -> bool {
+        let last_error = series.iter().rposition(|sample| sample.errors > 0);
+        let pause = &series[last_error.map_or(0, |index| index + 1)..];
+        let is_long = pause
+            .first()
+            .is_some_and(|first| next_error.since(first.start) > self.pause_max);
+        is_long && sum(pause).requests > 0
+    }
+
+    /// Returns the index from which the series has failed at about the current share until its end, which is where the rise is known to be.
+    fn first_index(&self, series: &[ErrorSample]) -> Option<usize> {
+        if self.ends_with_pause(series, self.since) {
+            return None;
+        }
         let mut first = None;
         let mut stretch = TrafficSum::default();
         for (index, sample) in series.iter().enumerate().rev() {
             stretch.add(sample);
-            if sample.errors > 0 && stretch.errors as f64 >= stretch.requests as f64 * share / 2.0 {
+            if sample.errors > 0 && stretch.errors as f64 >= stretch.requests as f64 * self.share / 2.0 {
                 first = Some(index);
                 stretch = TrafficSum::default();
-            } else if Self::is_conclusive(stretch.requests, share) {
+            } else if Self::is_conclusive(stretch.requests, self.share) {
+                break;
+            }
+            if sample.errors > 0 && self.ends_with_pause(&series[..index], sample.start) {
                 break;
             }
         }
@@ -273,7 +312,7 @@ mod tests {
     #[test]
     fn only_errors_that_last_and_go_on_are_a_rise() {
         type Phases = &'static [[u64; 3]];
-        let cases: [(&str, Phases, Option<u64>); 9] = [
+        let cases: [(&str, Phases, Option<u64>); 13] = [
             ("healthy", &[[100, 1000, 1]], None),
             ("a rise", &[[100, 1000, 1], [8, 1000, 200]], Some(1000)),
             ("a small one", &[[100, 1000, 1], [8, 1000, 30]], Some(1000)),
@@ -281,6 +320,30 @@ mod tests {
             ("repaired", &[[100, 10, 0], [30, 10, 10], [2, 10, 0]], None),
             ("few requests", &[[100, 1, 0], [8, 1, 1]], Some(1000)),
             ("too few errors", &[[100, 0, 0], [2, 1, 1], [9, 0, 0], [2, 1, 1]], None),
+            (
+                "two bursts",
+                &[[1, 12, 9], [1, 5, 0], [50, 0, 0], [1, 10, 0], [2, 20, 20]],
+                None,
+            ),
+            (
+                "a burst, and later a rise",
+                &[[1, 12, 9], [1, 5, 0], [50, 0, 0], [1, 10, 0], [8, 20, 20]],
+                Some(530),
+            ),
+            ("no visitors in between", &[[1, 9, 9], [50, 0, 0], [1, 9, 9]], Some(0)),
+            (
+                "rare errors",
+                &[
+                    [20, 0, 0],
+                    [1, 1, 1],
+                    [9, 0, 0],
+                    [1, 1, 0],
+                    [1, 1, 1],
+                    [9, 0, 0],
+                    [3, 1, 1],
+                ],
+                Some(200),
+            ),
             ("no more requests", &[[30, 10, 10], [61, 0, 0]], None),
             (
                 "after an earlier outage",
@@ -300,6 +363,7 @@ mod tests {
         let mut rise = ErrorRise {
             since: Timestamp(3_000_000),
             share: 0.5,
+            pause_max: ErrorRise::DURATION_MIN,
         };
         assert!(rise.may_precede(&[]));
         rise.extend(&coarse);

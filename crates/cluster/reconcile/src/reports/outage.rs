@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use gantry_model::limits::truncate;
 use gantry_model::object::{ConditionKind, ConditionReason, Replica, Service, ServiceStatus, VolumeRecord};
 use gantry_model::{DurationMs, Hint, Timestamp};
+use gantry_scheduler::serves;
 use gantry_state::State;
 
 use crate::reports::explain::{Target, explain};
@@ -62,6 +63,11 @@ pub fn is_unavailable(state: &State, service: &Service) -> bool {
 pub fn outage(state: &State, service: &Service, now: Timestamp) -> Option<Outage> {
     let status = state.status_of(service.id)?;
     if !is_unavailable(state, service) || is_expected(state, service, status, now) {
+        return None;
+    }
+    // The stored status follows the replicas with a delay.
+    let has_recovered = state.replicas_of(service.id).any(|replica| serves(state, replica));
+    if has_recovered && missing_primary(state, service).is_none() {
         return None;
     }
     let diagnosis = explain(state, Target::Service(service.id))?;

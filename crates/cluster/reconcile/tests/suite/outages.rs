@@ -63,6 +63,9 @@ fn the_loss_of_a_node_is_an_outage_until_the_service_serves() {
 
     world.edit_node(nodes[0], |node| node.status = NodeStatus::Ready);
     world.rounds(6);
+    let service = world.state.service(id).expect("it exists");
+    assert!(is_unavailable(&world.state, service), "the stored status is behind");
+    assert_eq!(outage(&world.state, service, world.now), None);
     assert_eq!(outage_of(&mut world, id), None);
 }
 

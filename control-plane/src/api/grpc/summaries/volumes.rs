@@ -150,6 +150,7 @@ fn summary(state: &State, record: &VolumeRecord, status: &Status<'_>) -> Option<
         backup_failure: backup_failure.unwrap_or_default(),
         standby_failure: standby_failure.unwrap_or_default(),
         storage_class: None,
+        created_at_ms: record.created_at.map(|at| at.0),
     })
 }
 

@@ -290,9 +290,11 @@ fn push(table: &mut Table, entry: &Entry<'_>, claim_times: &BTreeMap<String, Tim
     if let Some(summary) = summary {
         add_policy(&mut json, summary);
     }
-    let created_at = volume
-        .map(|volume| volume.created_at)
-        .or(claim_times.get(name).copied());
+    // A move or a restore makes a new copy, and a volume that was created on its node is older than its record.
+    let of_copy = volume.map(|volume| volume.created_at);
+    let of_record = summary.and_then(|summary| summary.created_at_ms).map(Timestamp);
+    let of_claim = claim_times.get(name).copied();
+    let created_at = [of_copy, of_record, of_claim].into_iter().flatten().min();
     if let Some(at) = created_at {
         json["created_at"] = json!(at);
     }
@@ -307,7 +309,7 @@ fn push(table: &mut Table, entry: &Entry<'_>, claim_times: &BTreeMap<String, Tim
         summary.and_then(|summary| summary.storage_class.clone()),
         volume
             .map(|volume| volume.users.join(", "))
-            .or_else(|| csi_user(summary?)),
+            .or_else(|| recorded_user(summary?)),
         created_at.map(|at| age::ago(now, at)),
         volume.map(|volume| volume.path.clone()),
     ];
@@ -317,10 +319,11 @@ fn push(table: &mut Table, entry: &Entry<'_>, claim_times: &BTreeMap<String, Tim
     }
 }
 
-/// Returns a service that mounts an attached CSI volume.
-fn csi_user(summary: &VolumeSummary) -> Option<String> {
+/// Returns a service that mounts a volume which no node has listed: a CSI volume, or any for a user without access to nodes.
+fn recorded_user(summary: &VolumeSummary) -> Option<String> {
     let service = &summary.volume.as_ref()?.status.as_ref()?.service;
-    let is_mounted = summary.storage_class.is_some() && !summary.node.is_empty() && !service.is_empty();
+    let is_bound = summary.status.as_ref().is_some_and(|status| status.label == "bound");
+    let is_mounted = (summary.storage_class.is_some() || is_bound) && !summary.node.is_empty() && !service.is_empty();
     is_mounted.then(|| format!("{}/{service}", summary.namespace))
 }
 
@@ -414,6 +417,46 @@ mod tests {
             }),
             ..VolumeSummary::default()
         }
+    }
+
+    #[test]
+    fn the_record_names_the_user_of_a_volume_that_no_node_has_listed() {
+        let user = |label| {
+            let mut summary = recorded("data", "data", "b", label);
+            summary.namespace = "shop".to_string();
+            summary
+                .volume
+                .get_or_insert_default()
+                .status
+                .get_or_insert_default()
+                .service = "db".to_string();
+            recorded_user(&summary)
+        };
+        assert_eq!((user("bound").as_deref(), user("retained")), (Some("shop/db"), None));
+    }
+
+    #[test]
+    fn a_moved_volume_keeps_the_time_of_its_creation() {
+        let moved = Volume {
+            created_at: Timestamp(9000),
+            ..listed("data", "b")
+        };
+        let summaries = [VolumeSummary {
+            created_at_ms: Some(2000),
+            ..recorded("data", "data", "b", "bound")
+        }];
+        let table = table(
+            join(vec![moved], &summaries),
+            &BTreeMap::new(),
+            false,
+            true,
+            Timestamp(9000),
+        );
+        assert!(
+            table.rows[0].cells.contains(&"7s ago".to_string()),
+            "{:?}",
+            table.rows[0].cells
+        );
     }
 
     #[test]

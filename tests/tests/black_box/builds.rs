@@ -617,7 +617,7 @@ secrets: {key: {external: true}, token: {external: true}}
 
     let explained = user.gantry(&["explain", "shop"]).ok();
     assert!(
-        explained.starts_with("project shop: ") && explained.contains("  - worker: 1/1 ready"),
+        explained.starts_with("project shop: ") && explained.contains("  - worker: 1 of 1 ready"),
         "{explained}"
     );
 }

@@ -14,7 +14,7 @@ use crate::daemon::server::ServerArgs;
 #[cfg(target_os = "linux")]
 use crate::dev::DevArgs;
 
-/// Run containers on one machine or hundreds, using your existing Compose file.
+/// Run containers on a cluster of machines, using your existing Compose file.
 #[derive(Debug, Parser)]
 // As in Docker, the last occurrence of a flag wins, because aliases and scripts append to a command line.
 #[command(

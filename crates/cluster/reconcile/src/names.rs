@@ -29,9 +29,12 @@ pub(crate) fn pod_name(state: &State, replica: &Replica) -> Option<String> {
         .filter(|_| !is_copy)
 }
 
-/// The name for messages. It is that of the pod if there is one, because `db.1` is the pod `db-0` and would be taken for `db-1`.
+/// The name for messages. For a workload of Kubernetes it is that of the pod, because `db.1` is the pod `db-0` and would be taken for `db-1`.
 pub(crate) fn display_name(state: &State, replica: &Replica) -> String {
-    pod_name(state, replica).unwrap_or_else(|| replica_name(state, replica))
+    let revision = state.revision_without_changes(replica);
+    let is_pod = revision.is_some_and(|revision| revision.spec.behavior.names_replicas_as_pods());
+    let pod = pod_name(state, replica).filter(|_| is_pod);
+    pod.unwrap_or_else(|| replica_name(state, replica))
 }
 
 /// The object part of a message: `replica shop/shipper.alpha`.

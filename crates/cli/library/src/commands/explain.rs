@@ -20,6 +20,9 @@ use crate::workflows::names;
 use crate::workflows::report::excerpt::{self, Culprit};
 use crate::workflows::report::with_context;
 
+/// The services of a project that are explained with a call each. Any others show their status.
+const SERVICES_EXPLAINED_MAX: usize = 30;
+
 // Arguments of `gantry explain`.
 #[derive(Debug, Args)]
 pub struct ExplainArgs {
@@ -200,29 +203,60 @@ async fn explain_project(client: &Client, request: &ExplainRequest) -> Option<Ex
     // The runs of cron jobs and of one-off commands are history.
     services.retain(|(service, _)| service.owner.is_none() && !service.spec.is_one_off());
     services.sort_by_cached_key(|(service, status)| (attention(status.as_ref()), service.name.clone()));
-    let (first, _) = services.first()?;
+    if services.is_empty() {
+        return None;
+    }
     let unwell = services
         .iter()
         .filter(|(_, status)| attention(status.as_ref()) != Attention::None);
     let total = plural(services.len(), "service");
-    let (summary, hint) = match unwell.count() {
-        0 => (format!("{total} in the desired state"), String::new()),
-        count => (
-            format!("{count} of {total} not in the desired state"),
-            format!("run `gantry explain {project}/{}`", first.name),
-        ),
+    let summary = match unwell.count() {
+        // Services that have converged can still have problems, which their lines show.
+        0 => total,
+        count => format!("{count} of {total} not in the desired state"),
     };
-    let line = |(service, status): &(Service, Option<ServiceStatus>)| match status {
-        Some(status) => format!("{}: {}", service.name, status.summary),
-        None => format!("{}: no status yet", service.name),
-    };
-    Some(ExplainReply {
+    let mut reply = ExplainReply {
         object: format!("project {project}"),
-        reasons: services.iter().map(line).collect(),
         summary,
-        hint,
         ..ExplainReply::default()
-    })
+    };
+    for (position, (service, status)) in services.iter().enumerate() {
+        let explained = match position < SERVICES_EXPLAINED_MAX {
+            true => explain_service(client, service).await,
+            false => None,
+        };
+        let has_hint = explained.as_ref().is_some_and(|explained| !explained.hint.is_empty());
+        if reply.hint.is_empty() && (has_hint || attention(status.as_ref()) != Attention::None) {
+            reply.hint = format!("run `gantry explain {project}/{}`", service.name);
+        }
+        let text = match (explained, status) {
+            (Some(explained), _) => in_one_line(explained),
+            (None, Some(status)) => status.summary.to_string(),
+            (None, None) => "no status yet".to_string(),
+        };
+        reply.reasons.push(format!("{}: {text}", service.name));
+    }
+    Some(reply)
+}
+
+/// Returns `None` if the service has been deleted since it was listed, or the call fails.
+async fn explain_service(client: &Client, service: &Service) -> Option<ExplainReply> {
+    let request = ExplainRequest {
+        namespace: service.namespace.to_string(),
+        object: service.name.to_string(),
+        ..ExplainRequest::default()
+    };
+    client.cluster().explain(&request).await.ok()
+}
+
+/// Returns the summary of a service. If there is something to do about it, as between two crashes, the first reason follows.
+fn in_one_line(reply: ExplainReply) -> String {
+    match reply.reasons.first() {
+        Some(reason) if !reply.hint.is_empty() && !reply.summary.contains(reason) => {
+            format!("{}; {reason}", reply.summary)
+        }
+        Some(_) | None => reply.summary,
+    }
 }
 
 /// Why a service needs the user's attention. The likely cause of a project's trouble sorts first.
@@ -313,6 +347,18 @@ fn text(reply: &ExplainReply, logs: &str, colored: bool) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_line_of_a_service_has_a_reason_only_if_there_is_something_to_do() {
+        let mut reply = ExplainReply {
+            summary: "1 of 1 ready".to_string(),
+            reasons: vec!["worker.1: exited with code 1, restarted 3 times".to_string()],
+            ..ExplainReply::default()
+        };
+        assert_eq!(in_one_line(reply.clone()), "1 of 1 ready");
+        reply.hint = "see its logs".to_string();
+        assert!(in_one_line(reply).ends_with("ready; worker.1: exited with code 1, restarted 3 times"));
+    }
 
     #[test]
     fn explanation_ends_with_a_hint() {

@@ -173,7 +173,7 @@ pub enum Command {
     /// Manage networks
     #[command(subcommand)]
     Network(network::Command),
-    /// Manage volumes on a node
+    /// Manage volumes and their backups
     #[command(subcommand)]
     Volume(volume::Command),
     /// Manage configs

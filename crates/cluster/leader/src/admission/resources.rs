@@ -254,7 +254,9 @@ fn remove_unused(state: &State, env: &dyn Env, mut resource: Resource) -> Result
     if let Some(users) = users {
         if !users.is_empty() {
             let reason = format!("is in use by {}", users.join(", "));
-            return Err(ApiError::conflict(key.to_string(), reason).hint("remove them first"));
+            let hint = "deploy them without it, and wait until their old replicas have stopped; \
+                a finished run of a cron job keeps it until you remove that run with `gantry service rm`";
+            return Err(ApiError::conflict(key.to_string(), reason).hint(hint));
         }
         transaction.require.push(Precondition::Unused(key.clone()));
     }

@@ -4,13 +4,12 @@ use std::collections::BTreeSet;
 
 use gantry_model::object::{Replica, Rollout, RolloutKind, RolloutState, Service};
 use gantry_model::phase::{Desired, Phase};
-use gantry_model::spec::CronSpec;
 use gantry_model::{ServiceId, plural};
 use gantry_state::State;
 
 use crate::names::{display_name, not_serving_reason, warning};
 use crate::reports::roles;
-use crate::reports::tally::Tally;
+use crate::reports::tally::{Tally, describe_schedule};
 use crate::reports::verdict::{Verdict, suspended, verdict};
 use crate::requirements::retry::job_failure;
 use crate::requirements::strategy;
@@ -167,9 +166,4 @@ fn message(state: &State, service: &Service, replicas: &[&Replica], wanted: u32,
         (_, Some(rollout)) => format!("{count}; the last update failed: {}", rollout.message),
         _ => count,
     }
-}
-
-fn describe_schedule(cron: &CronSpec) -> String {
-    let suspended = if cron.suspend { ", suspended" } else { "" };
-    format!("runs at '{}' {}{suspended}", cron.schedule, cron.time_zone)
 }

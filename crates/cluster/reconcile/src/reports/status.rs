@@ -192,13 +192,14 @@ impl Assessor<'_> {
                 RolloutKind::Update => "rolling out",
                 RolloutKind::Rollback => "rolling back to",
             };
-            text.push_str(&format!(", {word} revision {}", rollout.to));
             let trial = rollout.trial.as_ref().filter(|trial| trial.is_notable());
             let is_good =
                 |trial: &&Trial| matches!(trial.verdict, Some(TrialVerdict::Passed | TrialVerdict::Overridden));
-            if let Some(trial) = trial.filter(|trial| !is_good(trial)) {
-                text.push_str(&format!("; {}", trial.describe(rollout.to)));
-            }
+            // A terminal cuts the line off, so the revision is named once.
+            text.push_str(&match trial.filter(|trial| !is_good(trial)) {
+                Some(trial) => format!("; {}", trial.describe(rollout.to)),
+                None => format!(", {word} revision {}", rollout.to),
+            });
         }
         if is_active && strategy::awaiting_promotion(service).is_some() {
             let name = format!("{}/{}", service.namespace, service.name);

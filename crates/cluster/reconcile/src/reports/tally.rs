@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use gantry_model::object::{Replica, ReplicaCounts, Rollout, Service, Slot};
 use gantry_model::phase::{Desired, Phase};
+use gantry_model::spec::CronSpec;
 use gantry_state::State;
 
 use crate::requirements::desired;
@@ -165,9 +166,11 @@ impl<'a> Tally<'a> {
 
     /// Describes the counts, such as `2/3 ready, 1 starting`.
     pub(crate) fn describe(&self, service: &Service) -> String {
+        if let Some(cron) = &service.spec.cron {
+            return describe_schedule(cron);
+        }
         let is_job = service.spec.mode.is_job();
-        let has_count = service.spec.mode.slots().is_some() || service.spec.cron.is_some();
-        let desired = has_count.then_some(self.counts.desired);
+        let desired = service.spec.mode.slots().map(|_| self.counts.desired);
         let completed = self.counts.completed;
         let old_ready = if is_job { 0 } else { self.old_ready };
         // A service that is not restarted, such as a migration, ends like a job.
@@ -233,4 +236,10 @@ fn count_slots(replicas: &[&Replica], is_counted: &dyn Fn(&Replica) -> bool) -> 
 
 fn count(slots: usize) -> u32 {
     u32::try_from(slots).unwrap_or(u32::MAX)
+}
+
+/// Describes a cron job, which has no replicas of its own to count.
+pub(crate) fn describe_schedule(cron: &CronSpec) -> String {
+    let suspended = if cron.suspend { ", suspended" } else { "" };
+    format!("runs at '{}' {}{suspended}", cron.schedule, cron.time_zone)
 }

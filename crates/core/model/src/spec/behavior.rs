@@ -202,6 +202,12 @@ impl Behavior {
         self.is_kubernetes()
     }
 
+    /// Messages name the pod of a replica. A Compose service with a Kubernetes store has pods too, but its users know only its slots.
+    #[must_use]
+    pub const fn names_replicas_as_pods(&self) -> bool {
+        self.is_kubernetes()
+    }
+
     /// A job that has ended counts towards no quota.
     #[must_use]
     pub const fn ended_job_releases_quota(&self) -> bool {

@@ -229,6 +229,9 @@ impl View {
         if self.has_ended(&seen.service.name) {
             return Some(Progress::Done("Exited"));
         }
+        if seen.service.spec.cron.is_some() {
+            return Some(Progress::Done("Scheduled"));
+        }
         let Some(degraded) = seen.degraded() else {
             let is_closed = |replica: &Replica| replica.observed.has_closed_ports();
             let is_status_behind = seen.converged_by().is_none() && self.current(seen).any(is_closed);

@@ -14,7 +14,7 @@ import intended
 import swarm
 from engines import BUSYBOX
 
-VERSION = "/v1.45"
+VERSION = "/v1.48"
 ABSENT = "<absent>"
 EMPTY = (None, ABSENT, "", 0, [], {})
 MASKS = [

@@ -44,6 +44,7 @@ DIFFERENCES = {
         r'^events: body\.(network (dis)?connect|volume (un)?mount) of [^:]*: .*, gantry "<absent>"',
         r'^events: body\.container destroy of \S+ <id>: .*, gantry "<absent>"',
     ],
+    "A new image has no event of its own": [r'^events: body\.image create of .*, gantry "<absent>"'],
     "The events of a deleted image have no labels": [r'^events: body\.image untag of .*-commit.*\.Attributes\.[ab]: .*gantry "<absent>"'],
     "The event for an exec of a missing program has its exit code": [r'^events: body\.container exec_die .*gantry .*"12[67]"'],
     "A pause does not change the health": [r'(Health\.Status: dockerd "unhealthy"|Status: dockerd "Up .*\(unhealthy\)"), gantry'],

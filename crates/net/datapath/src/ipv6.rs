@@ -7,18 +7,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use futures::TryStreamExt;
 use gantry_model::net::Ipv4Net;
 use gantry_netplan::{Gateway, Plan, ReplicaInterface, TunnelEnd, mapped_ipv6, mapped_ipv6_net, unmapped_ipv4};
 use nix::errno::Errno;
 use rtnetlink::RouteMessageBuilder;
-use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags};
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 
 use crate::error::{NetlinkContext, errno};
-use crate::links::{Link, Links, mac_of};
+use crate::links::{Link, Links, dump, mac_of};
 use crate::routes::{output_link, route_mtu, with_mtu};
 use crate::{NetworkError, sysctl};
 
@@ -172,7 +171,7 @@ impl Links {
             AddressAttribute::Address(IpAddr::V6(address)) => unmapped_ipv4(*address).is_some(),
             _ => false,
         };
-        let present: Result<Vec<AddressMessage>, _> = self.handle.address().get().execute().try_collect().await;
+        let present = dump(|| self.handle.address().get().execute()).await;
         for address in present.context(|| "list addresses".to_string())? {
             if address.attributes.iter().any(is_mapped) {
                 let removed = self.handle.address().del(address).execute().await;

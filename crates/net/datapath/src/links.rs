@@ -5,8 +5,9 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsRawFd;
+use std::time::Duration;
 
-use futures::TryStreamExt;
+use futures::{Stream, TryStreamExt};
 use nix::errno::Errno;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
@@ -26,6 +27,29 @@ pub(crate) const LOCAL_PROTOCOL: RouteProtocol = RouteProtocol::Other(104);
 
 /// Interface names inside a replica's namespace, for its first and second network.
 pub(crate) const REPLICA_LINKS: [&str; 2] = ["eth0", "eth1"];
+
+/// The pause before a dump is requested again, while the socket is busy with another one.
+const DUMP_RETRY_PAUSE: Duration = Duration::from_millis(2);
+/// Limits the wait for the socket to about ten seconds. A dump takes milliseconds.
+const DUMP_RETRIES_MAX: u32 = 5000;
+
+/// Returns all messages of the dump that `request` starts. Every list that is read through [`Links::handle`] must use this.
+///
+/// The kernel runs one dump per socket, and rejects a further one with `EBUSY` before its first message. A lock would not be enough,
+/// because a dump continues after its caller has been cancelled.
+pub(crate) async fn dump<T, S>(request: impl Fn() -> S) -> Result<Vec<T>, rtnetlink::Error>
+where
+    S: Stream<Item = Result<T, rtnetlink::Error>>,
+{
+    let mut retries = 0..DUMP_RETRIES_MAX;
+    loop {
+        match request().try_collect().await {
+            Err(error) if errno(&error) == Some(Errno::EBUSY) && retries.next().is_some() => {}
+            result => return result,
+        }
+        tokio::time::sleep(DUMP_RETRY_PAUSE).await;
+    }
+}
 
 /// A netlink socket.
 pub(crate) struct Links {
@@ -175,8 +199,7 @@ impl Links {
         link: &Link,
         is_kept: &(dyn Fn(Ipv4Addr, u8) -> bool + Sync),
     ) -> Result<Vec<Ipv4Addr>, NetworkError> {
-        let request = self.handle.address().get().set_link_index_filter(link.index);
-        let present: Result<Vec<AddressMessage>, _> = request.execute().try_collect().await;
+        let present = dump(|| self.handle.address().get().set_link_index_filter(link.index).execute()).await;
         let mut kept = Vec::new();
         for message in present.context(|| format!("list the addresses of {}", link.name))? {
             let Some(IpAddr::V4(address)) = local_address(&message) else {
@@ -245,8 +268,8 @@ impl Links {
 
     /// Returns the link and the address of each static IPv4 neighbor entry.
     pub(crate) async fn static_neighbors(&self) -> Result<BTreeSet<(u32, Ipv4Addr)>, NetworkError> {
-        let request = self.handle.neighbours().get().set_address_family(AddressFamily::Inet);
-        let entries: Result<Vec<NeighbourMessage>, _> = request.execute().try_collect().await;
+        let request = || self.handle.neighbours().get().set_address_family(AddressFamily::Inet);
+        let entries = dump(|| request().execute()).await;
         let entries = entries.context(|| "list neighbor entries".to_string())?;
         let is_static = |entry: &&NeighbourMessage| entry.header.state == NeighbourState::Permanent;
         let parse = |entry: &NeighbourMessage| {

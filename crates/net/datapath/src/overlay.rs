@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use futures::{StreamExt, TryStreamExt};
 use gantry_netplan::{Plan, TunnelEnd, mapped_ipv6, mapped_ipv6_net};
 use nix::errno::Errno;
 use rtnetlink::packet_route::AddressFamily;
@@ -16,7 +15,7 @@ use rtnetlink::{IpVersion, RouteMessageBuilder};
 
 use crate::NetworkError;
 use crate::error::{NetlinkContext, errno};
-use crate::links::{Link, Links, mac_of};
+use crate::links::{Link, Links, dump, mac_of};
 use crate::routes::with_mtu;
 
 /// Routes with this protocol are not watched. Instead, a tunnel that stops replying is recreated.
@@ -140,14 +139,11 @@ impl Links {
     }
 
     async fn tunnel_rules(&self) -> Result<BTreeMap<RuleKey, RuleMessage>, NetworkError> {
-        let present = self.handle.rule().get(IpVersion::V4).execute();
-        // A kernel without IPv6 rejects this request.
-        let ipv6 = self.handle.rule().get(IpVersion::V6).execute();
-        let present = present.chain(ipv6.filter(|rule| std::future::ready(rule.is_ok())));
-        let present: Vec<RuleMessage> = present
-            .try_collect()
-            .await
-            .context(|| "list routing rules".to_string())?;
+        let ipv4 = dump(|| self.handle.rule().get(IpVersion::V4).execute()).await;
+        let mut present = ipv4.context(|| "list routing rules".to_string())?;
+        let ipv6 = dump(|| self.handle.rule().get(IpVersion::V6).execute()).await;
+        // A kernel without IPv6 rejects that request.
+        present.extend(ipv6.unwrap_or_default());
         let ours = |rule: &RuleMessage| rule.attributes.contains(&RuleAttribute::Protocol(PROTOCOL));
         let rules = present.into_iter().filter(ours);
         Ok(rules.map(|rule| (key(&rule), rule)).collect())

@@ -19,7 +19,7 @@ use rtnetlink::packet_route::rule::RuleAction;
 
 use crate::NetworkError;
 use crate::error::{NetlinkContext, errno};
-use crate::links::{LOCAL_PROTOCOL, Link, Links, SERVICE_PROTOCOL};
+use crate::links::{LOCAL_PROTOCOL, Link, Links, SERVICE_PROTOCOL, dump};
 
 /// Routes with a shorter prefix stand for a default route, such as the two halves that VPN clients add.
 const ROUTED_PREFIX_MIN: u8 = 8;
@@ -65,7 +65,7 @@ impl Links {
 
     /// Lists the routes of the request's family in all tables.
     pub(crate) async fn list_routes(&self, request: RouteMessage) -> Result<Vec<RouteMessage>, NetworkError> {
-        let routes: Result<Vec<RouteMessage>, _> = self.handle.route().get(request).execute().try_collect().await;
+        let routes = dump(|| self.handle.route().get(request.clone()).execute()).await;
         let mut routes = routes.context(|| "list routes".to_string())?;
         // The kernel also lists each path MTU and redirect that it has cached, as a route to one address.
         routes.retain(|route| !route.header.flags.contains(RouteFlags::Cloned));
@@ -379,4 +379,30 @@ fn is_unreachable(error: &rtnetlink::Error) -> bool {
         Errno::EOPNOTSUPP,
     ];
     errno(error).is_some_and(|errno| unreachable.contains(&errno))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::join_all;
+    use nix::sched::{CloneFlags, unshare};
+
+    use super::*;
+
+    /// Enough that a dump has several parts, and is still running when the next request arrives.
+    const ROUTES: usize = 2000;
+
+    #[tokio::test]
+    async fn several_tasks_can_list_routes_through_one_socket() {
+        // The runtime of this test has only this thread.
+        unshare(CloneFlags::CLONE_NEWNET).expect("the test runs as root");
+        let links = Links::open(&tokio::runtime::Handle::current()).expect("the socket opens");
+        for index in 0..ROUTES {
+            let subnet = format!("10.{}.{}.0/24", index / 256, index % 256);
+            let added = links.set_route(subnet.parse().expect("a subnet"), Target::Unreachable);
+            added.await.expect("the route is added");
+        }
+        for listed in join_all((0..4).map(|_| links.own_routes())).await {
+            assert_eq!(listed.expect("the routes are listed").len(), ROUTES);
+        }
+    }
 }

@@ -81,6 +81,8 @@ pub struct Incident {
     pub timeout: Option<String>,
     /// Whether to suggest a rollback, provided that the project has a release to return to.
     pub offers_rollback: bool,
+    /// The services that the release has changed. Those that have not failed keep their change, so the project may run mixed versions.
+    pub changed: BTreeSet<Name>,
 }
 
 /// A report that is ready to print.
@@ -149,7 +151,9 @@ impl Incident {
             let is_done =
                 |status: &ServiceStatus| status.is_converged() || status.replicas.completed >= status.replicas.desired;
             let is_idle = member.status.as_ref().is_some_and(is_done) || member.service.deleting;
-            match member.describe_serving(expected, cause.and_then(|cause| cause.culprit.as_ref())) {
+            let culprit = cause.and_then(|cause| cause.culprit.as_ref());
+            let is_updated = self.changed.contains(name) && !is_explained;
+            match member.describe_serving(expected, culprit, is_updated) {
                 Some(_) if project.is_migration(name) => running.push(name.to_string()),
                 Some(text) => serving.push(text),
                 None if is_explained || is_idle || member.service.spec.mode.is_job() => {}

@@ -75,8 +75,9 @@ impl Member {
         failed.is_some() || self.failed_update().is_some() || culprit.is_some_and(|culprit| culprit.is_failing())
     }
 
-    /// Describes the replicas that receive traffic, except `culprit`. `expected` is the revision that should.
-    pub fn describe_serving(&self, expected: u32, culprit: Option<&Culprit>) -> Option<String> {
+    /// Describes the replicas that receive traffic, except `culprit`. `expected` is the revision that should, and `is_updated`
+    /// is whether the failed release has brought that revision.
+    pub fn describe_serving(&self, expected: u32, culprit: Option<&Culprit>, is_updated: bool) -> Option<String> {
         let status = self
             .status
             .as_ref()
@@ -102,6 +103,8 @@ impl Member {
         if has_failed_trial || revisions.iter().any(|revision| *revision != expected) {
             let numbers: Vec<String> = revisions.iter().map(u32::to_string).collect();
             notes.push(format!("revision {}", numbers.join(" and ")));
+        } else if is_updated && expected > 1 {
+            notes.push("updated".to_string());
         }
         if count < status.replicas.desired as usize {
             notes.push(format!("{count} of {} replicas", status.replicas.desired));

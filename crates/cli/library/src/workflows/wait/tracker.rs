@@ -468,11 +468,14 @@ impl<'a> Wait<'a> {
             let revision = self.tracker.view.services.get(name).map_or(0, |seen| seen.expected);
             failed.insert(name.clone(), Failed { revision, reason });
         }
+        // Only the command that has stored a later release knows what that has changed.
+        let is_changed = |name: &&Name| self.tracker.offers_rollback && !self.tracker.unchanged.contains(*name);
         Incident {
             namespace: self.tracker.namespace.clone(),
             failed,
             timeout,
             offers_rollback: self.tracker.offers_rollback,
+            changed: self.progress.keys().filter(is_changed).cloned().collect(),
         }
     }
 

@@ -59,10 +59,12 @@ fn size() -> (usize, usize) {
     (or(rows, ROWS_DEFAULT), or(columns, COLUMNS_DEFAULT))
 }
 
-/// Truncates a line to fit one row.
-fn truncate(line: &str, columns: usize) -> String {
+/// Fits a text into one row. A redraw moves up by the number of lines, so a further row would stay behind in each frame.
+fn truncate(text: &str, columns: usize) -> String {
+    // The output of a container's command, which a status may quote, often has several lines.
+    let line = text.replace(['\n', '\t'], " ");
     if line.chars().count() < columns {
-        return line.to_string();
+        return line;
     }
     let mut cut: String = line.chars().take(columns.saturating_sub(2)).collect();
     cut.push('…');
@@ -118,5 +120,6 @@ mod tests {
     fn long_lines_are_truncated() {
         assert_eq!(truncate("abcdef", 5), "abc…");
         assert_eq!(truncate("abc", 5), "abc");
+        assert_eq!(truncate("failed\n\tretry", 80), "failed  retry");
     }
 }

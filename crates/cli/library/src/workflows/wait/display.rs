@@ -1,7 +1,7 @@
 //! The progress of a command: one line per service, redrawn on a terminal. Otherwise a line is printed if it is a result or lasts,
 //! and with `--progress plain` whenever it changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_env::{Env, System};
 use gantry_model::{DurationMs, Name};
@@ -11,6 +11,7 @@ use crate::output::progress::{LastingLines, Mode};
 use crate::output::screen::Screen;
 use crate::output::{self, style};
 use crate::terminal;
+use crate::workflows::report::with_context;
 
 /// Interval between redraws on a terminal while nothing changes.
 pub const FRAME: DurationMs = DurationMs(100);
@@ -53,6 +54,10 @@ impl Progress {
     }
 }
 
+/// How long a service may stay in one state before the user is referred to its explanation. That is twice the trial of a quiet service,
+/// and far less than the progress deadline, after which a report would follow.
+const STALLED_AFTER: DurationMs = DurationMs::secs(60);
+
 /// Writes progress to stderr.
 pub struct Display {
     mode: Mode,
@@ -63,6 +68,8 @@ pub struct Display {
     began: DurationMs,
     /// The progress of each service, and the time that had elapsed when it last changed.
     shown: BTreeMap<Name, (Progress, DurationMs)>,
+    /// The services for which the user has been referred to `gantry explain`.
+    referred: BTreeSet<Name>,
 }
 
 impl Display {
@@ -79,12 +86,38 @@ impl Display {
             lasting: LastingLines::default(),
             began: System.monotonic(),
             shown: BTreeMap::new(),
+            referred: BTreeSet::new(),
         }
     }
 
     /// Returns whether the progress must be shown again after every [`FRAME`], even if it has not changed.
     pub fn depends_on_time(&self) -> bool {
-        self.mode == Mode::Tty || self.lasting.has_pending()
+        self.mode == Mode::Tty || self.lasting.has_pending() || self.may_stall().next().is_some()
+    }
+
+    /// Returns the unfinished services that [`Self::refer_stalled`] has not named yet, with the time of their last change.
+    fn may_stall(&self) -> impl Iterator<Item = (&Name, DurationMs)> {
+        let shows_hints = matches!(self.mode, Mode::Auto | Mode::Tty);
+        self.shown.iter().filter_map(move |(name, (progress, changed))| {
+            let is_open = matches!(progress, Progress::Working(..)) && !self.referred.contains(name);
+            (shows_hints && is_open).then_some((name, *changed))
+        })
+    }
+
+    /// Returns a line for each service that has just stalled. A progress line has no room for the whole reason, or for a remedy.
+    fn refer_stalled(&mut self, elapsed: DurationMs) -> Vec<String> {
+        let stalled: Vec<Name> = self
+            .may_stall()
+            .filter(|(_, changed)| elapsed.saturating_sub(*changed) >= STALLED_AFTER)
+            .map(|(name, _)| name.clone())
+            .collect();
+        let namespace = &self.namespace;
+        let lines = stalled
+            .iter()
+            .map(|name| with_context(&format!("still waiting; see `gantry explain {namespace}/{name}`")))
+            .collect();
+        self.referred.extend(stalled);
+        lines
     }
 
     /// Shows the current progress. The last call must have `is_final` set.
@@ -96,7 +129,9 @@ impl Display {
                 self.shown.insert(name.clone(), (progress.clone(), elapsed));
             }
         }
+        let referrals = self.refer_stalled(elapsed);
         if self.mode == Mode::Auto {
+            referrals.iter().for_each(|line| output::note(line));
             let working = all
                 .iter()
                 .filter(|(_, progress)| matches!(progress, Progress::Working(..)));
@@ -112,7 +147,7 @@ impl Display {
             let lines = self.lines(elapsed, style::on_stderr());
             match is_final {
                 true => self.screen.draw(&lines, &[]),
-                false => self.screen.draw(&[], &lines),
+                false => self.screen.draw(&referrals, &lines),
             }
         }
     }
@@ -155,5 +190,26 @@ impl Display {
             line.trim_end().to_string()
         };
         self.shown.iter().map(line).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_service_that_stays_in_one_state_is_referred_to_its_explanation_once() {
+        let mut display = Display::new(Mode::Tty, "shop");
+        let working = Progress::Working("Starting", "db.1 keeps running: can_stop failed".to_string());
+        for (name, progress) in [("db", working), ("web", Progress::Done("Healthy"))] {
+            let name = Name::new(name).expect("the name is valid");
+            display.shown.insert(name, (progress, DurationMs::secs(10)));
+        }
+        assert!(display.refer_stalled(DurationMs::secs(69)).is_empty());
+        assert_eq!(
+            display.refer_stalled(DurationMs::secs(70)),
+            ["still waiting; see `gantry explain shop/db`"]
+        );
+        assert!(display.refer_stalled(DurationMs::secs(200)).is_empty());
     }
 }

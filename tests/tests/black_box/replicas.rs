@@ -126,7 +126,8 @@ fn replicas_rebalance_to_a_returning_node() {
     let cluster = &start(2, LONG_LEASE_S);
     let services = "services:\n  even:\n    <<: *base\n    deploy: { replicas: 2, update_config: { monitor: 200ms } }\n    \
                     x-gantry: { placement: { rebalance: aggressive } }\n";
-    let _ = cluster.gantry(&["node", "drain", "h3", "--wait"]).ok();
+    let drained = cluster.gantry(&["node", "drain", "h3", "--wait"]);
+    assert!(drained.err.ends_with("node h3 is drained\n"), "{}", drained.err);
     let _ = apply(cluster, "balance", services);
     let hosts = || {
         let replicas = cluster.replicas("even")?;

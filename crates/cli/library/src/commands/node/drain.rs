@@ -58,10 +58,14 @@ pub async fn wait(client: &Client, args: &WaitArgs, nodes: &[String]) -> Outcome
         }
     };
     if end == End::Reached {
-        for reply in drain.replies.iter().filter(|reply| !reply.reasons.is_empty()) {
-            output::note(&pinned_note(reply, style::on_stderr()));
+        wait_for_floating_addresses(client, nodes).await?;
+        for reply in &drain.replies {
+            match reply.reasons.is_empty() {
+                true => output::note(&format!("{} is drained", reply.object)),
+                false => output::note(&pinned_note(reply, style::on_stderr())),
+            }
         }
-        return wait_for_floating_addresses(client, nodes).await;
+        return Ok(());
     }
     if let Some(reply) = drain.failure() {
         let error = ApiError::conflict(reply.object.clone(), reply.failure.clone());

@@ -398,7 +398,7 @@ fn a_filling_disk_takes_the_history_of_the_noisy_namespace_and_evicts_nothing() 
     within(Duration::from_secs(150), "no history is left to make room", || {
         let _ = cluster.lab.exec("h2", &["sh", "-c", fill]);
         let status = run(cluster, "cluster status").ok();
-        status.contains("node h2: disk almost full").then_some(()).ok_or(status)
+        status.contains("node h2: disk filling up").then_some(()).ok_or(status)
     });
     assert_eq!(cluster.until_ready("noisy", 1)[0]["id"], replica["id"]);
     assert!(!run(cluster, "events --since 1h").ok().contains("disk pressure"));
@@ -439,7 +439,7 @@ volumes: { data: { x-gantry: { size: 10m } } }
         failing.is_some_and(|paths| paths.contains("/cgi-bin/orders")),
         "{statistics}"
     );
-    let _ = until_contains(cluster, "cluster status", "service shop/db: volume almost full");
+    let _ = until_contains(cluster, "cluster status", "service shop/db: volume filling up");
 
     for host in ["h2", "h3"] {
         cluster.process("agent", host).kill();

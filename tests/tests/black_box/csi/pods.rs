@@ -93,7 +93,7 @@ fn a_volume_that_is_almost_full_is_a_problem() {
         "db",
         "head -c $(($(stat -f -c '%a * %S' /data) - 1000000)) /dev/zero >/data/file",
     );
-    site.until_prints("cluster status", &["volume almost full", "volume db on node h2"]);
+    site.until_prints("cluster status", &["volume filling up", "volume db on node h2"]);
     site.finish();
 }
 

@@ -100,6 +100,13 @@ fn directory_with_attributes(name: &str) -> Vec<u8> {
     archive.into_inner().expect("in memory")
 }
 
+/// Returns whether the kernel is Linux 6.6 or later; see tmpfs(5).
+fn has_user_attributes_in_tmpfs() -> bool {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").expect("the kernel has a release");
+    let version: Vec<u32> = release.split('.').take(2).flat_map(str::parse).collect();
+    version.as_slice() >= [6, 6].as_slice()
+}
+
 fn until_no_work_is_left(cluster: &Cluster) {
     until("the helpers and their cgroups are gone", || {
         let script =
@@ -148,12 +155,14 @@ fn copies_and_imports_run_in_confined_helpers_and_memory_counts_against_the_cont
     .expect("written");
     let mut command = cluster.command("h1", &["--context", &editor.context, "cp", "-", &format!("{target}:/")]);
     let archive = std::fs::File::open(cluster.lab.srv("h1", "attributes.tar")).expect("the archive exists");
-    let error = CommandOutput::of(&command.stdin(archive).output().expect("the CLI runs")).fails_with(1);
-    // Before Linux 6.6, a tmpfs has no such attributes.
-    assert!(
-        error.contains("of the container's memory") || error.contains("not supported"),
-        "{error}"
-    );
+    let copied = CommandOutput::of(&command.stdin(archive).output().expect("the CLI runs"));
+    if has_user_attributes_in_tmpfs() {
+        let error = copied.fails_with(1);
+        assert!(error.contains("of the container's memory"), "{error}");
+    } else {
+        // The copy leaves out attributes that the file system does not support, so they take no memory.
+        let _ = copied.ok();
+    }
     let _ = copy(48, "/on-disk").ok();
     assert!(
         editor

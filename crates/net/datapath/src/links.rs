@@ -351,3 +351,32 @@ pub fn mac_of(address: Ipv4Addr) -> [u8; 6] {
     // 02: locally administered, unicast.
     [0x02, 0x42, a, b, c, d]
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::num::NonZeroI32;
+
+    use futures::stream;
+    use rtnetlink::packet_core::ErrorMessage;
+
+    use super::*;
+
+    /// Dumps a list whose first two requests the kernel rejects with `error`.
+    async fn dump_after(error: Errno) -> Result<Vec<u8>, rtnetlink::Error> {
+        let requests = Cell::new(0);
+        let mut rejection = ErrorMessage::default();
+        rejection.code = NonZeroI32::new(-(error as i32));
+        dump(|| match requests.replace(requests.get() + 1) {
+            0 | 1 => stream::iter(vec![Err(rtnetlink::Error::NetlinkError(rejection.clone()))]),
+            _ => stream::iter(vec![Ok(1), Ok(2)]),
+        })
+        .await
+    }
+
+    #[tokio::test]
+    async fn a_dump_is_repeated_only_while_the_socket_is_busy() {
+        assert_eq!(dump_after(Errno::EBUSY).await.ok(), Some(vec![1, 2]));
+        assert!(dump_after(Errno::EPERM).await.is_err());
+    }
+}

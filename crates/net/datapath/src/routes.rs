@@ -380,29 +380,3 @@ fn is_unreachable(error: &rtnetlink::Error) -> bool {
     ];
     errno(error).is_some_and(|errno| unreachable.contains(&errno))
 }
-
-#[cfg(test)]
-mod tests {
-    use futures::future::join_all;
-    use nix::sched::{CloneFlags, unshare};
-
-    use super::*;
-
-    /// Enough that a dump has several parts, and is still running when the next request arrives.
-    const ROUTES: usize = 2000;
-
-    #[tokio::test]
-    async fn several_tasks_can_list_routes_through_one_socket() {
-        // The runtime of this test has only this thread.
-        unshare(CloneFlags::CLONE_NEWNET).expect("the test runs as root");
-        let links = Links::open(&tokio::runtime::Handle::current()).expect("the socket opens");
-        for index in 0..ROUTES {
-            let subnet = format!("10.{}.{}.0/24", index / 256, index % 256);
-            let added = links.set_route(subnet.parse().expect("a subnet"), Target::Unreachable);
-            added.await.expect("the route is added");
-        }
-        for listed in join_all((0..4).map(|_| links.own_routes())).await {
-            assert_eq!(listed.expect("the routes are listed").len(), ROUTES);
-        }
-    }
-}
